@@ -13,6 +13,7 @@ from fedscale.cluster import capacity
 from fedscale.core.machine import is_out_of_memory
 from fedscale.identity.modules import is_users_file
 from fedscale.store.io.files import StoreError, describe_error
+from fedscale.store.parquet.listing import DamagedFileError
 
 MIN_CRASHES = 3
 """A run is the cause if it has lost processes this often on nodes that are still alive."""
@@ -50,9 +51,10 @@ def diagnose(error: BaseException) -> Diagnosis:
         or any(_SHORTAGE_TYPES.search(base.__name__) for base in types)
         or is_out_of_memory(chain[-1], host=True)  # PyTorch raises a plain RuntimeError.
     )
+    has_store_failed = StoreError in types and DamagedFileError not in types
     return Diagnosis(
         signature=_signature(chain[-1]),
-        is_storage_error=StoreError in types or not numbers.isdisjoint(_STORAGE_ERRNOS),
+        is_storage_error=has_store_failed or not numbers.isdisjoint(_STORAGE_ERRNOS),
         is_shortage=is_shortage,
     )
 

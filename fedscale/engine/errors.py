@@ -32,6 +32,10 @@ class DivergedError(RuntimeError):
     """
 
 
+class RunStoppedError(RuntimeError):
+    """The user has stopped a sweep's run, which can resume from its last checkpoint."""
+
+
 class ClientFailedError(RuntimeError):
     """Training, aggregation or evaluation raised an exception."""
 

@@ -36,10 +36,15 @@ from fedscale.data.partition import partitioning
 from fedscale.data.partition.client_names import MAX_SAVED_NAMES, with_names
 from fedscale.data.partition.client_splits import client_names
 from fedscale.data.partition.split_checks import achieved_split_warnings
-from fedscale.engine import blocks, privacy_budget, problems, rows, scheduling
+from fedscale.engine import blocks, extension, privacy_budget, problems, rows, scheduling
 from fedscale.engine.checkpointing import Checkpointer
-from fedscale.engine.client_actors import Pool, WorkerLostError, WorkerStartError
-from fedscale.engine.errors import ClientFailedError, DenseLayoutError, DivergedError
+from fedscale.engine.client_actors import InlinePool, Pool, WorkerLostError, WorkerStartError
+from fedscale.engine.errors import (
+    ClientFailedError,
+    DenseLayoutError,
+    DivergedError,
+    RunStoppedError,
+)
 from fedscale.engine.evaluation.evaluation_reports import PopulationReport, WorkerReport
 from fedscale.engine.evaluation.stopping import (
     START_EXCLUDED,
@@ -76,6 +81,7 @@ from fedscale.store.checkpoints.state import PopulationPayload
 from fedscale.store.history import provenance
 from fedscale.store.io import files
 from fedscale.store.io.files import StoreError
+from fedscale.store.live_progress import LiveProgress, ProgressWriter
 from fedscale.store.parquet import reading, schemas
 from fedscale.store.parquet.attempt import Attempt
 from fedscale.tasks.measures import BEST_ROUND, VALIDATION_VALUE
@@ -109,12 +115,14 @@ class Sink:
         sweep: the subfolder.
         label: the run's name in tables and figures.
         scratch: a temporary folder for checkpoints if there is no `root`.
+        outdated_attempt: if the run replaces stored results, the ID of their last attempt.
     """
 
     root: str = ""
     sweep: str = RUNS
     label: str = ""
     scratch: str = ""
+    outdated_attempt: str | None = None
 
 
 class RoundOrchestrator:
@@ -168,10 +176,14 @@ class RoundOrchestrator:
         self.client_names: list[str] = []  # This stays empty if the clients have only numbers.
         self.location = (sink.root or sink.scratch, sink.sweep, run.run_id)
         self.machines: list[dict[str, Any]] = []
+        self.is_stop_requested: Callable[[], bool] = lambda: False  # It is asked before each round.
+        self._progress = ProgressWriter(files.join(sink.root, sink.sweep), run.run_id)
+        self._custom_code = extension.CustomCodeWatcher(run)
         self._begin_attempt(resume)
 
         with self._record_failure():
-            self._partition(dataset)  # This sets the attributes that describe the clients.
+            # This sets the attributes that describe the clients.
+            self._custom_code.call(self._partition, dataset)
             self._set_up_workers(problem)  # This sets `self.workers`.
             # `_start` sets `self.executor`, which runs rounds on the workers, and `self.steps`,
             # which yields the plan of each round.
@@ -185,7 +197,9 @@ class RoundOrchestrator:
 
     def _begin_attempt(self, resume: bool) -> None:
         """Start writing to files of its own, which no earlier orchestrator of the run can alter."""
-        self._attempt = Attempt(self.sink.root, self.sink.sweep, self.config.run_id, resume)
+        sink = self.sink
+        run_id = self.config.run_id
+        self._attempt = Attempt(sink.root, sink.sweep, run_id, resume, after=sink.outdated_attempt)
         self.checkpoints = Checkpointer(self.pool, self.layout, self.location, self._attempt.id)
 
     @property
@@ -293,13 +307,13 @@ class RoundOrchestrator:
         try:
             # The first recoverable error is the death of a worker. `guarded` handles it by
             # replacing the worker and calling `retry`, several times if needed.
-            return self.workers.guarded(work, retry)
+            return self._custom_code.call(self.workers.guarded, work, retry)
         except DenseLayoutError as error:
             # The second recoverable error comes from a custom hook that got a group of clients, but
             # needs all of them at once. `retry` calls `_create_executor`, which reads the reason
             # that is stored here and makes the run dense.
             self._history["dense"] = str(error)
-        return self.workers.guarded(retry)
+        return self._custom_code.call(self.workers.guarded, retry)
 
     def _start(self) -> None:
         """Give the workers their initial state, or that of the checkpoint if the run resumes."""
@@ -374,6 +388,8 @@ class RoundOrchestrator:
         self.committed = saved.round
         # Adopt the saved history, except for "dense", for which the executor is already set up.
         history["dense"] = self._history["dense"]
+        if self._custom_code.is_active:
+            history.setdefault("extension_obstacle", extension.UNOBSERVED)
         self._history.update(history)
         saved_versions = history.get("versions", provenance.versions())
         if changed := provenance.changed_versions(saved_versions):
@@ -482,6 +498,7 @@ class RoundOrchestrator:
             DivergedError: a client's loss or model is not finite; the status becomes `diverged`.
                 Once early stopping has a best round, the run completes with that round instead.
             ClientFailedError: a worker raised an exception; the status becomes `failed`.
+            RunStoppedError: `is_stop_requested` has returned True; the status becomes `stopped`.
         """
         self.since = time.perf_counter()
         with self._record_failure():
@@ -531,23 +548,30 @@ class RoundOrchestrator:
         round_rows = self._latest_rows = []
         # `submit` starts a round on the workers, and `collect` waits for it and returns its row of
         # the `rounds` table. Up to `window` rounds may be running when the next one is submitted.
-        window = 0 if self._plans_from_results() else WINDOW
+        # A worker in this process trains during `submit`, so it gains nothing from a window.
+        window = 0 if self._plans_from_results() or isinstance(self.pool, InlinePool) else WINDOW
         for step in self.steps:
-            try:
-                in_flight.append(self.executor.submit(step))
-            except DivergedError:  # A worker in this process trains during `submit`.
-                round_rows += map(self.executor.collect, in_flight)
-                raise
+            if self.is_stop_requested():
+                round_rows += map(self._collect, in_flight)  # The next run gets idle workers.
+                raise RunStoppedError(f"`fedscale runs stop` ended it after round {step.round - 1}")
+            in_flight.append(self.executor.submit(step))
             is_evaluated = step.measure
             max_in_flight = 0 if is_evaluated else window  # An evaluation waits for all rounds.
             while len(in_flight) > max_in_flight:
-                round_rows.append(self.executor.collect(in_flight.popleft()))
+                round_rows.append(self._collect(in_flight.popleft()))
             if is_evaluated or (self.clock and self.clock.out_of_time):
                 return self._commit(step, round_rows, start_tables)
         raise RuntimeError(
             f"the run has already ended at round {self.committed}"
             "; start a run with more rounds to train longer"
         )
+
+    def _collect(self, pending: PendingStep) -> dict[str, Any]:
+        """Wait for a round, publish the run's progress, and return the round's row."""
+        row = self.executor.collect(pending)
+        if self.sink.root:
+            self._progress.update(LiveProgress(row["round"], row["loss"]))
+        return row
 
     def _evaluate_start(self) -> _Tables:
         """Make a warm start's model the first best round of early stopping, and return its rows."""
@@ -679,6 +703,9 @@ class RoundOrchestrator:
 
     def _save_checkpoint(self, round: int, history_update: HistoryUpdate, is_best: bool) -> None:
         """Save the workers' state, together with the history plus `history_update`."""
+        is_final = round == history_update.get("last_round", self.config.total_steps)
+        if self.sink.root and self._custom_code.is_active:
+            self._note_extension_obstacle(is_final)
         self._count_seconds()
         history = self._history.copy()
         history["precision"] = self.machine["precision"]
@@ -692,8 +719,19 @@ class RoundOrchestrator:
             client_stats=self._sample_counts,
             simulation=simulation,
             is_best=is_best,
-            is_final=round == history_update.get("last_round", self.config.total_steps),
+            is_final=is_final,
         )
+
+    def _note_extension_obstacle(self, is_final: bool) -> None:
+        """Record in the history whether custom code keeps a longer run from continuing this one."""
+        workers = range(len(self.layout))
+        answers = [self.pool.call(index, extension.obstacle_on, is_final) for index in workers]
+        obstacles = [
+            self._history.get("extension_obstacle", ""),
+            self._custom_code.obstacle(is_final),
+            *map(self.pool.get, answers),
+        ]
+        self._history["extension_obstacle"] = next(filter(None, obstacles), "")
 
     def _validate(self, last_row: dict[str, Any]) -> HistoryUpdate:
         """Validate the models for early stopping, and add the result to the round's row `last_row`.
@@ -739,7 +777,7 @@ class RoundOrchestrator:
 
     @contextmanager
     def _record_failure(self) -> Iterator[None]:
-        """Record the status `diverged` or `failed` if the `with` block raises, and re-raise.
+        """Record the status `diverged`, `stopped` or `failed` if the block raises, and re-raise.
 
         If workers could not start, the status is left unchanged.
         """
@@ -747,6 +785,9 @@ class RoundOrchestrator:
             with exit_as_error(ClientFailedError):
                 yield
         except WorkerStartError:
+            raise
+        except RunStoppedError as error:
+            self._record("stopped", str(error))
             raise
         except DivergedError as error:
             self._name_clients(error)
@@ -812,3 +853,5 @@ class RoundOrchestrator:
             "seconds": self._history["seconds"],
         }
         self._attempt.write_record(self.run_record)
+        if status != "running":
+            self._progress.close()

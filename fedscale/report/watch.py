@@ -1,15 +1,16 @@
 """`fedscale watch`: live status of the sweeps in a results folder.
 
 For each sweep, `sweep_status` reads the stored results and returns a headline with the run counts,
-tables of the running and the best runs, and a line for each recent failure.
+tables of the running, the stopped and the best runs, and a line for each recent failure.
 """
 
 from __future__ import annotations
 
 import json
 import time
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
@@ -27,17 +28,22 @@ from fedscale.report.values import objective as objectives
 from fedscale.report.values import roles, scores
 from fedscale.report.values.finals import SCORE_SETTINGS, until_best
 from fedscale.store import activity as activity_file
+from fedscale.store import live_progress
 from fedscale.store.current import COLUMN, IN_TABLES, STALE
+from fedscale.store.history import provenance
 from fedscale.store.history.commands import COMMANDS
 from fedscale.store.io import files, lock
 from fedscale.store.io.read_cache import ReadCache
-from fedscale.store.parquet import reading
+from fedscale.store.live_progress import LiveProgress
+from fedscale.store.parquet import reading, replacements
 from fedscale.store.snapshot import runs_and_rounds
 from fedscale.tasks import measures
 
 BARS = "▁▂▃▄▅▆▇█"
 MAX_ROWS = 8
-"""Maximum number of rows in each status table."""
+"""Maximum number of rows in each status table. A log lists all running runs."""
+_LOG_WIDTH = 200
+"""The width of a log, whose cells Rich would otherwise cut to fit 80 columns."""
 _AFTER_ALL_DATES = "9"
 """Start times are compared as ISO text, such as "2025-01-31", and this text sorts last."""
 
@@ -45,20 +51,26 @@ _AFTER_ALL_DATES = "9"
 def watch(results: files.Place, names: Sequence[str], every: float, once: bool) -> None:
     """Print the progress of the named sweeps, and refresh it every `every` seconds.
 
-    If `once` is true, print it a single time and return.
+    If `once` is true, print it a single time and return. If the output is a pipe or a file, append
+    each change to it until none of the sweeps is running.
 
     Raises:
         StoreError: a folder cannot be read.
     """
     console = Console()
-    if once or not console.is_terminal:
+    if not console.is_terminal:
+        console.width = max(console.width, _LOG_WIDTH)
+    if once:
         console.print(render_status(results, names))
+        return
+    if not console.is_terminal:
+        _write_log(console, results, names, every)
         return
     cache = ReadCache()
 
     def refreshed() -> RenderableType:
         with cache.refreshing():
-            return render_status(results, names)
+            return render_status(results, names, max_running=MAX_ROWS)
 
     with Live(refreshed(), console=console, auto_refresh=False, screen=True) as live:
         while console.is_terminal:  # This becomes false when the terminal is closed.
@@ -66,20 +78,43 @@ def watch(results: files.Place, names: Sequence[str], every: float, once: bool) 
             live.update(refreshed(), refresh=True)
 
 
-def render_status(results: files.Place, names: Sequence[str]) -> RenderableType:
-    """Return the status display of the named sweeps."""
-    return Group(
-        *(part for name in names for part in sweep_status(files.join(results, name), name))
-    )
+def _write_log(console: Console, results: files.Place, names: Sequence[str], every: float) -> None:
+    """Print the status with the time whenever it has changed, until no sweep is running."""
+    cache = ReadCache()
+    previous = ""
+    while True:
+        # This is asked first, so that the last status shows the end.
+        is_running = any(lock.is_locked(files.join(results, name)) for name in names)
+        with cache.refreshing(), console.capture() as capture:
+            console.print(render_status(results, names))
+        status = capture.get()
+        if status != previous:
+            heading = f"{provenance.now()}\n" if is_running or previous else ""
+            console.out(heading + status, end="", highlight=False)
+        if not is_running:
+            return
+        previous = status
+        time.sleep(every)
 
 
-def sweep_status(place: files.Place, name: str) -> list[RenderableType]:
+def render_status(
+    results: files.Place, names: Sequence[str], max_running: int | None = None
+) -> RenderableType:
+    """Return the status display of the named sweeps, with up to `max_running` running runs each."""
+    statuses = (sweep_status(files.join(results, name), name, max_running) for name in names)
+    return Group(*(part for status in statuses for part in status))
+
+
+def sweep_status(
+    place: files.Place, name: str, max_running: int | None = None
+) -> list[RenderableType]:
     """Return a sweep's run counts and its running, best and failed runs, ready to print."""
     activity = activity_file.read(place)
     if activity and not reading.is_sweep(place):
         return [Text(f"{name}: no run yet; {_describe(activity)}")]
     # These tables also include the runs that a rerun has superseded.
-    all_runs, rounds = runs_and_rounds(place, SCORE_SETTINGS)
+    with replacements.shown():
+        all_runs, rounds = runs_and_rounds(place, SCORE_SETTINGS)
     runs = all_runs[all_runs[COLUMN].isin(IN_TABLES)]
     current = runs[runs[COLUMN] != STALE]
     plan = _plan(place)
@@ -104,12 +139,18 @@ def sweep_status(place: files.Place, name: str) -> list[RenderableType]:
     score_columns = [metric.mean for metric in scores.primary_metrics(all_runs)]
     evaluated = rounds[rounds.filter(score_columns).notna().any(axis=1)]
     evaluated = evaluated.assign(score=scores.round_scores(evaluated)).dropna(subset="score")
-    runs_by_title = {"running" if is_active else "unfinished": running}
+    runs_by_title = {
+        "running" if is_active else "unfinished": running,
+        "stopped": current[current["status"] == "stopped"],
+    }
     if (current["status"] == "completed").any():
         runs_by_title |= _best_runs(place, current, rounds, evaluated)
     # Unlike a summary, these tables show the values that tuning has chosen.
     keys = roles.swept_keys(runs, roles.swept_references(place, runs))
-    parts += _run_tables(runs_by_title, keys, runs, rounds, evaluated)
+    limits = dict.fromkeys(runs_by_title, MAX_ROWS) | {"running": max_running or len(running)}
+    groups = [_RunGroup(title, group, limits[title]) for title, group in runs_by_title.items()]
+    latest = _latest_progress(place, groups, rounds)
+    parts += _run_tables(groups, keys, runs, latest, evaluated)
 
     failures = current[current["status"].isin(["failed", "diverged"])]
     for _, run in failures.tail(MAX_ROWS).iterrows():
@@ -184,34 +225,67 @@ def _time_remaining(plan: dict[str, Any], runs: pd.DataFrame, rounds: pd.DataFra
     return f"; about {format_duration(seconds_left)} left"
 
 
+class _RunGroup(NamedTuple):
+    """The runs of one table, of which the first `max_rows` are shown."""
+
+    title: str
+    runs: pd.DataFrame
+    max_rows: int
+
+    @property
+    def shown(self) -> pd.DataFrame:
+        """The runs that get a row."""
+        return self.runs.head(self.max_rows)
+
+
+def _latest_progress(
+    place: files.Place, groups: Sequence[_RunGroup], rounds: pd.DataFrame
+) -> dict[str, LiveProgress]:
+    """Return the latest round and training loss of each shown run, by run ID."""
+    latest = {}
+    for group in groups:
+        run_ids = group.shown["run_id"].tolist()
+        stored = rounds[rounds["run_id"].isin(run_ids)].groupby("run_id")[["round", "loss"]].last()
+        latest |= dict.fromkeys(run_ids, LiveProgress(0, None))
+        for run_id, round, loss in stored.itertuples():
+            latest[run_id] = LiveProgress(round, None if pd.isna(loss) else loss)
+        if group.title != "running":
+            continue
+        system, _ = files.locate(place)
+        published = files.map_in_threads(system, partial(live_progress.read, place), run_ids)
+        for run_id, progress in zip(run_ids, published, strict=True):
+            if progress and progress.round > latest[run_id].round:
+                latest[run_id] = progress
+    return latest
+
+
 def _run_tables(
-    runs_by_title: dict[str, pd.DataFrame],
+    groups: Sequence[_RunGroup],
     swept_keys: Sequence[str],
     runs: pd.DataFrame,
-    rounds: pd.DataFrame,
+    latest: Mapping[str, LiveProgress],
     evaluated: pd.DataFrame,
 ) -> list[RenderableType]:
-    """Return a table of progress and scores for each non-empty group in `runs_by_title`.
+    """Return a table of progress and scores for each non-empty group.
 
-    `runs` and `rounds` cover the whole sweep, and `evaluated` holds the rounds that have a `score`.
+    `runs` covers the whole sweep, and `evaluated` holds the rounds that have a `score`.
     """
     # The tables show the first three swept settings, because more would not fit a terminal.
     setting_keys = swept_keys[:3]
     score_heading = " or ".join(map(scores.title, scores.primary_metrics(runs)))
-    shown_ids = [name for group in runs_by_title.values() for name in group["run_id"][:MAX_ROWS]]
-    curves = evaluated[evaluated["run_id"].isin(shown_ids)].groupby("run_id")["score"].agg(list)
-    last_rounds = rounds[rounds["run_id"].isin(shown_ids)].groupby("run_id")["round"].max()
+    curves = evaluated[evaluated["run_id"].isin(list(latest))].groupby("run_id")["score"].agg(list)
     tables: list[RenderableType] = []
-    for title, shown_runs in runs_by_title.items():
-        if len(shown_runs) == 0:
+    for group in groups:
+        if group.runs.empty:
             continue
-        more = f" ({len(shown_runs) - MAX_ROWS} more)" if len(shown_runs) > MAX_ROWS else ""
-        headings = ["run", *setting_keys, "round", score_heading, "curve"]
+        num_hidden = len(group.runs) - len(group.shown)
+        title = f"{group.title} ({num_hidden} more)" if num_hidden else group.title
+        headings = ["run", *setting_keys, "round", "loss", score_heading, "curve"]
         # The caption notes if the runs use only a subset of their dataset.
-        table = Table(*headings, title=title + more, caption=Text(subsets.caption(shown_runs)))
-        for _, run in shown_runs.head(MAX_ROWS).iterrows():
+        table = Table(*headings, title=title, caption=Text(subsets.caption(group.runs)))
+        for _, run in group.shown.iterrows():
             curve = curves.get(run["run_id"], [])  # The run's score at each evaluation
-            last_round = last_rounds.get(run["run_id"], 0)
+            last_round, loss = latest[run["run_id"]]
             total_rounds = run["steps"]
             # `measures.score` finds the run's metric in its settings. The metric decides on the
             # format, such as 81.2 for an accuracy and 0.812 for R².
@@ -222,6 +296,7 @@ def _run_tables(
                 run["run_id"],
                 *(setting_cell(key, run[key]) for key in setting_keys),
                 f"{last_round}/{total_rounds}",
+                "–" if loss is None else f"{loss:.3g}",
                 latest_score,
                 sparkline(curve),
             )

@@ -64,7 +64,8 @@ def possibly_active(sweep: StoredSweep) -> set[str]:
 def resumable(sweep: StoredSweep) -> set[str]:
     """Return the runs that may be training, or that their sweep would resume."""
     runs = sweep.runs
-    is_unfinished = runs["status"].isin(["running", "failed"]) & (runs[COLUMN] != SUPERSEDED)
+    is_unfinished = runs["status"].isin(["running", "failed", "stopped"])
+    is_unfinished &= runs[COLUMN] != SUPERSEDED
     is_unfinished &= ~runs["run_id"].isin(list(sweep.invalidated))
     return possibly_active(sweep).union(runs.loc[is_unfinished, "run_id"])
 

@@ -1,6 +1,8 @@
 """`fedscale watch`: the status of a running sweep."""
 
 import json
+import re
+from contextlib import ExitStack
 from datetime import datetime, timedelta, timezone
 from types import SimpleNamespace
 
@@ -10,8 +12,9 @@ from rich.console import Console
 from fedscale.cli.main import cli
 from fedscale.report import watch
 from fedscale.report.watch import sparkline
+from fedscale.store import live_progress
 from fedscale.store.history import provenance
-from fedscale.store.io import files, lock
+from fedscale.store.io import files, lock, throttle
 from fedscale.store.parquet import packs, store, tables
 from fedscale.sweep.options import run_command
 from tests.support import records
@@ -22,7 +25,7 @@ def test_status_lists_running_best_and_failed_runs(tmp_path, capsys):
     records.write(tmp_path, "eps", records.config(7), status="running", upto=4, accuracy=0.9)
     failed = records.write(tmp_path, "eps", records.config(8), status="failed", upto=0)
     with lock.hold_lock(tmp_path / "eps", lambda: None):
-        assert run_command(cli, ["watch", str(tmp_path)]) == 0
+        assert run_command(cli, ["watch", str(tmp_path), "--once"]) == 0
     output = capsys.readouterr().out
     assert "eps: 8 runs: 1 running, 6 completed, 1 failed" in output
     assert "4/6" in output and f"{failed}: failed: " in output and " left" not in output
@@ -61,6 +64,28 @@ def test_a_refresh_reads_only_the_files_that_changed(tmp_path, monkeypatch, caps
     assert sorted(opened) == sorted(changed) and "2 completed" in output and "98.7" in output
 
 
+def test_a_piped_log_follows_the_sweep_until_it_ends(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(throttle, "LOCAL_INTERVAL_S", 0)
+    names = [
+        records.write(tmp_path, "s", records.config(seed), status="running", upto=4)
+        for seed in range(watch.MAX_ROWS + 1)
+    ]
+    writer = live_progress.ProgressWriter(str(tmp_path / "s"), names[-1])
+    with ExitStack() as sweep:
+        sweep.enter_context(lock.hold_lock(tmp_path / "s", lambda: None))
+        events = [
+            lambda: None,
+            lambda: writer.update(live_progress.LiveProgress(5, 1.8e22)),
+            sweep.close,
+        ]
+        monkeypatch.setattr(watch, "time", SimpleNamespace(sleep=lambda _: events.pop(0)()))
+        assert run_command(cli, ["watch", str(tmp_path)]) == 0
+    first, second, last = capsys.readouterr().out.split("s: 9 runs")[1:]
+    assert all(name in first for name in names) and "5/6" not in first
+    assert re.search(rf"{names[-1]} .* 5/6 +│ 1.8e\+22 ", second)
+    assert "the sweep is not running" in last and "5/6" not in last
+
+
 def test_time_estimate_excludes_rounds_before_resume(tmp_path, capsys):
     """Two runs of 100 rounds started 10 minutes ago, one of them by resuming from round 80."""
     now = datetime.now(timezone.utc)
@@ -75,7 +100,7 @@ def test_time_estimate_excludes_rounds_before_resume(tmp_path, capsys):
     plan = {"runs": 2, "rounds": 120, "begun": begun, "since": since}
     files.write_bytes(tmp_path / "s", "_plan.json", json.dumps(plan).encode())
     with lock.hold_lock(tmp_path / "s", lambda: None):
-        assert run_command(cli, ["watch", str(tmp_path)]) == 0
+        assert run_command(cli, ["watch", str(tmp_path), "--once"]) == 0
     assert "about 22 minutes left" in capsys.readouterr().out  # 82 rounds, 38 took 10 minutes
 
 

@@ -53,6 +53,7 @@ class Cluster(Grid):
             dispatcher=Dispatcher([self], lambda run: None),
             context=SimpleNamespace(problems={}, title=str, sweep="main"),
             max_silence=None,
+            outdated_attempts={},
             address="local",
             is_followed=False,
             fits=bool,

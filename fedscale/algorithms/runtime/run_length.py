@@ -1,39 +1,70 @@
-"""Refuse early stopping for an algorithm whose hooks read the number of rounds.
+"""Notice when code reads the number of rounds from a run's configuration.
 
-Such a method may plan a last phase, like CCVR's calibration, which a stopped run would never reach.
+An algorithm that does so may plan a last phase, like CCVR's calibration. A run that stops early
+would never reach that phase, and a longer run cannot continue from it.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from types import FrameType
+from typing import TYPE_CHECKING
 
-from fedscale.algorithms.runtime.conditions import ConditionWatcher
 from fedscale.algorithms.runtime.features import UnsupportedFeatureError
+
+if TYPE_CHECKING:
+    from fedscale.algorithms.runtime.conditions import ConditionWatcher
+
+Listener = Callable[[object, str, FrameType], None]
+"""Receives the configuration, the name of the attribute, and the frame that reads it."""
+
+_REVEALING = frozenset({"rounds", "total_steps", "run_id", "__dict__"})
+"""The attributes that reveal the length. Copying, printing and dumping all read `__dict__`."""
+_listeners: list[Listener] = []
+_lock = threading.Lock()
+
+
+def _get_attribute(config: object, name: str) -> object:
+    if name in _REVEALING:
+        for listener in tuple(_listeners):
+            listener(config, name, sys._getframe(1))
+    return object.__getattribute__(config, name)
+
+
+@contextmanager
+def observing_run_length(config_class: type, listener: Listener) -> Iterator[None]:
+    """Call `listener` whenever the length of any configuration is read in the `with` block."""
+    with _lock:
+        if not _listeners:
+            config_class.__getattribute__ = _get_attribute  # type: ignore[assignment]
+        _listeners.append(listener)
+    try:
+        yield
+    finally:
+        with _lock:
+            _listeners.remove(listener)
+            if not _listeners:
+                del config_class.__getattribute__
 
 
 @contextmanager
 def guarding_run_length(watcher: ConditionWatcher) -> Iterator[None]:
     """If the run may stop early, raise an error when a hook reads its length from `config`."""
     stopping = watcher.run.early_stopping
-    config_class = type(watcher.config)
-    is_guarded = "__getattribute__" in vars(config_class)
-    if not (stopping and stopping.patience) or is_guarded:
+    if not (stopping and stopping.patience):
         yield
         return
 
-    def read(config: object, name: str) -> object:
+    def refuse(config: object, name: str, reader: FrameType) -> None:
         is_hooks_config = config is watcher.config or config is watcher.batch_config
         if is_hooks_config and name in ("rounds", "total_steps"):
             # A hook may pass `config` to fedscale, for example to get the round's graph.
-            package = sys._getframe(1).f_globals.get("__package__") or ""
+            package = reader.f_globals.get("__package__") or ""
             if package == "fedscale.algorithms" or package.partition(".")[0] != "fedscale":
                 raise UnsupportedFeatureError(stopping._length_conflict())
-        return object.__getattribute__(config, name)
 
-    config_class.__getattribute__ = read  # type: ignore[assignment]
-    try:
+    with observing_run_length(type(watcher.config), refuse):
         yield
-    finally:
-        del config_class.__getattribute__

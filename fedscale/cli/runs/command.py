@@ -17,7 +17,7 @@ _yes = click.option("--yes", is_flag=True, help="Delete without asking.")
 _dry_run = click.option("--dry-run", is_flag=True, help="Only show what would be deleted.")
 
 
-@click.group("runs", help="List stored runs, show their commands and code, and free disk space.")
+@click.group("runs", help="List, inspect, stop and delete stored runs.")
 def runs() -> None:
     """Define the command to which Click attaches the subcommands."""
 
@@ -52,6 +52,21 @@ def _show(
     from fedscale.cli.runs import showing
 
     showing.show(folder, selectors, with_source=source, other=diff, destination=restore)
+
+
+@runs.command(
+    "stop",
+    help="Stop runs of a running sweep, while the others continue. They keep their checkpoints, "
+    "and resume when the sweep's command is repeated. A search counts them as pruned. Selectors "
+    "that only name settings also stop the runs that have not started yet.",
+    epilog=_SELECTORS,
+)
+@click.argument("folder")
+@_required_selectors
+def _stop(folder: str, selectors: Sequence[str]) -> None:
+    from fedscale.cli.runs import stopping
+
+    stopping.stop(folder, selectors)
 
 
 @runs.command(

@@ -185,7 +185,8 @@ class Results:
 
     def _add_histories(self, rounds: pd.DataFrame) -> None:
         """Store the curves of each run that has ended."""
-        ended = rounds.loc[rounds["status"] != "running", ["run_id", "round", "cycle", *_FINALS]]
+        has_ended = ~rounds["status"].isin(["running", "stopped"])
+        ended = rounds.loc[has_ended, ["run_id", "round", "cycle", *_FINALS]]
         for run_id, rows in ended.groupby("run_id", observed=True):
             # The cycle is 0 throughout in a protocol without cycles.
             x_axis = "cycle" if rows["cycle"].any() else "round"

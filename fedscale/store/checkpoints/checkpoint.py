@@ -37,7 +37,7 @@ from fedscale.store.checkpoints.state import PopulationPayload, Rows
 from fedscale.store.history.provenance import OTHER_VERSIONS
 from fedscale.store.io import files, safetensors
 from fedscale.store.parquet import reading
-from fedscale.store.parquet.listing import list_live_runs
+from fedscale.store.parquet.listing import DamagedFileError, list_live_runs
 
 State = dict[str, np.ndarray]
 EXTENSION = checkpoint_files.EXTENSION
@@ -47,6 +47,7 @@ SIMULATION = "simulation."
 """The prefix of the arrays with the state of the simulated clock."""
 FORMAT = 4
 """The version of the file format, which is stored in the metadata."""
+_PARSE_ERRORS = (SafetensorError, KeyError, ValueError)
 
 
 @dataclass(frozen=True)
@@ -138,8 +139,37 @@ def read(folder: files.Place, run_id: str) -> Checkpoint | None:
     Raises:
         StoreError: the storage cannot be read at the moment.
     """
-    source = find(folder, run_id, checkpoint_files.attempts(*files.locate(folder), run_id))
+    source = _find_after(folder, run_id, None)
     return read_file(source) if source else None
+
+
+def _find_after(folder: files.Place, run_id: str, after: str | None) -> CheckpointFiles | None:
+    attempts = checkpoint_files.attempts(*files.locate(folder), run_id)
+    return find(folder, run_id, checkpoint_files.later_than(after, attempts))
+
+
+def damaged_file(folder: files.Place, run_id: str, after: str | None = None) -> str:
+    """Return the path of a file that makes a run's checkpoint unreadable, or "" if none does.
+
+    `after` is as in `resumable`.
+    """
+    source = _find_after(folder, run_id, after)
+    return damaged_file_of(source) if source else ""
+
+
+def damaged_file_of(source: CheckpointFiles) -> str:
+    """Return the path of a file that makes an attempt's checkpoint unreadable, or ""."""
+    content, is_final = source.read_main_file()
+    if content is None:
+        return ""
+    try:
+        _decode(content, source.shard_folder)
+    except DamagedFileError as error:
+        return error.path
+    except _PARSE_ERRORS:
+        name = source.final if is_final else source.interim
+        return files.display_path(files.join(source.folder, name))
+    return ""
 
 
 def find(folder: files.Place, run_id: str, attempts: Sequence[str]) -> CheckpointFiles | None:
@@ -157,10 +187,11 @@ def find(folder: files.Place, run_id: str, attempts: Sequence[str]) -> Checkpoin
     return stored[copy.attempt if copy and copy.attempt in stored else max(stored)]
 
 
-def resumable(root: str, sweep: str, run_id: str) -> Checkpoint | None:
+def resumable(root: str, sweep: str, run_id: str, after: str | None = None) -> Checkpoint | None:
     """Return the checkpoint from which a run can resume, or None if the run must restart.
 
-    Resuming requires both a checkpoint and the saved metrics of all rounds up to it.
+    Resuming requires both a checkpoint and the saved metrics of all rounds up to it. With `after`,
+    only the attempts that are later than the one with this ID count.
 
     Raises:
         StoreError: the checkpoint or the results cannot be read.
@@ -168,10 +199,10 @@ def resumable(root: str, sweep: str, run_id: str) -> Checkpoint | None:
     if not root:  # The run does not save its results.
         return None
     folder = files.join(root, sweep)
-    saved = read(folder, run_id)
-    if saved is None:
+    source = _find_after(folder, run_id, after)
+    saved = read_file(source) if source else None
+    if source is None or saved is None:
         return None
-    source = CheckpointFiles(folder, run_id, saved.attempt)
     return saved if reading.copy_with_rounds(source, saved.round) else None
 
 
@@ -364,16 +395,15 @@ def parse(content: bytes | None, shard_folder: str) -> Checkpoint | None:
         return None
     try:
         return _decode(content, shard_folder)
-    except (SafetensorError, KeyError, ValueError):
+    except (*_PARSE_ERRORS, DamagedFileError):
         return None
 
 
-def _decode(content: bytes, shard_folder: str) -> Checkpoint | None:
-    """Return the checkpoint in a main file, or None if one of its shards is missing or damaged."""
+def _decode(content: bytes, shard_folder: str) -> Checkpoint:
+    """Return the checkpoint in a main file; raise DamagedFileError if a shard is incomplete."""
     arrays, metadata = safetensors.parse(content)
     shards = Shards(**metadata.get("shards", {}), best=metadata.get("best", {}))
-    if not _has_all_shards(shard_folder, shards):
-        return None
+    _check_shards(shard_folder, shards)
     for name in shards.facts:  # The counts were stored in a narrower type.
         arrays |= {k: v.astype(np.int64) for k, v in _read_shard(shard_folder, name).items()}
 
@@ -403,13 +433,15 @@ def _decode(content: bytes, shard_folder: str) -> Checkpoint | None:
     return saved
 
 
-def _has_all_shards(shard_folder: str, shards: Shards) -> bool:
-    """Return whether every listed shard exists and has its recorded size."""
+def _check_shards(shard_folder: str, shards: Shards) -> None:
+    """Raise DamagedFileError unless every listed shard exists and has its recorded size."""
     recorded_bytes = shards.rows | shards.facts | shards.best
     if not recorded_bytes:
-        return True
+        return
     actual_bytes = _file_sizes(shard_folder)
-    return recorded_bytes.items() <= actual_bytes.items()  # This is a subset test.
+    for name, size in recorded_bytes.items():
+        if actual_bytes.get(name) != size:
+            raise _damaged_shard(shard_folder, name)
 
 
 def _private_state_in(arrays: State) -> list[Rows]:
@@ -430,19 +462,20 @@ def _read_shard(shard_folder: str, name: str) -> State:
     try:  # A missing file gives None, and then fails to load like a damaged one.
         return load(files.read_bytes(shard_folder, name) or b"")
     except SafetensorError:
-        raise _damaged_shard(shard_folder) from None
+        raise _damaged_shard(shard_folder, name) from None
 
 
 def _read_best(shard_folder: str, name: str) -> Checkpoint:
     """Return the best round's checkpoint, whose main file `name` lies among the shards."""
     best = parse(files.read_bytes(shard_folder, name), shard_folder)
     if best is None:
-        raise _damaged_shard(shard_folder)
+        raise _damaged_shard(shard_folder, name)
     return best
 
 
-def _damaged_shard(shard_folder: str) -> files.StoreError:
-    return files.StoreError(
-        f"{files.display_path(shard_folder)}: a checkpoint shard is damaged, or a running sweep "
-        "just replaced it; try again, or delete this folder to restart the run"
+def _damaged_shard(shard_folder: str, name: str) -> DamagedFileError:
+    path = files.display_path(files.join(shard_folder, name))
+    return DamagedFileError(
+        f"{path}: this checkpoint shard is damaged, or a running sweep just replaced it; try "
+        "again, or delete the run with `fedscale runs remove` and repeat its command"
     )

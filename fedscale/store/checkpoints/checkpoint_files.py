@@ -150,6 +150,11 @@ def attempts(system: fs.FileSystem, folder: str, run_id: str) -> list[str]:
     return ["", *sorted(name for name in names if re.fullmatch(ATTEMPT_ID, name))]
 
 
+def later_than(after: str | None, attempt_ids: Iterable[str]) -> list[str]:
+    """Return the IDs that are later than `after`; all of them if that is None."""
+    return [attempt for attempt in attempt_ids if after is None or attempt > after]
+
+
 def restore_markers(folder: files.Place) -> None:
     """Register the checkpoints that were copied into a sweep's folder without their markers."""
     system, path = files.locate(folder)

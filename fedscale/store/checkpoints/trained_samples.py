@@ -51,10 +51,12 @@ def _file_name(hashes: np.ndarray) -> str:
 
 def write(folder: files.Place, record: TrainedSamples) -> dict[str, Any]:
     """Write the files that a sweep's folder lacks; return the entry for a checkpoint's history."""
-    stored = _stored_names(folder)
+    stored_sizes = _stored_sizes(folder)
     arrays = {**record.hashes, **record.groups}
-    for name in arrays.keys() - stored:
-        files.write_bytes(folder, f"{_FOLDER}/{name}", save({"hashes": arrays[name]}))
+    for name, hashes in arrays.items():
+        content = save({"hashes": hashes})
+        if stored_sizes.get(name) != len(content):  # It is missing or truncated.
+            files.write_bytes(folder, f"{_FOLDER}/{name}", content)
     names = {"files": list(record.hashes), "groups": list(record.groups)}
     return {_ENTRY: {**names, "complete": record.is_complete}}
 
@@ -95,5 +97,9 @@ def remove_unused(folder: files.Place, histories: Iterable[Mapping[str, Any]]) -
 
 
 def _stored_names(folder: files.Place) -> set[str]:
+    return set(_stored_sizes(folder))
+
+
+def _stored_sizes(folder: files.Place) -> dict[str, int]:
     infos = files.list_folder(*files.locate(files.join(folder, _FOLDER)))
-    return {info.base_name for info in infos if _FILE_NAME.fullmatch(info.base_name)}
+    return {info.base_name: info.size for info in infos if _FILE_NAME.fullmatch(info.base_name)}

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import shlex
+
 from fedscale.store.checkpoints import checkpoint
 from fedscale.store.checkpoints.checkpoint_files import CheckpointFiles
 from fedscale.store.io import files
 from fedscale.store.parquet import reading
+from fedscale.store.parquet.listing import DamagedFileError
 
 
 def of_attempt(source: CheckpointFiles) -> checkpoint.Checkpoint | None:
@@ -14,15 +17,23 @@ def of_attempt(source: CheckpointFiles) -> checkpoint.Checkpoint | None:
 
 
 def of_results(folder: files.Place, run_id: str) -> checkpoint.Checkpoint | None:
-    """Return the checkpoint of the attempt whose rows count; None if it is missing or damaged.
+    """Return the checkpoint of the attempt whose rows count; None if it is missing.
 
     Raises:
-        StoreError: The run is completed but its checkpoint is from another round, or a read fails.
+        StoreError: The checkpoint is damaged, a completed run's is from another round, or a read
+            fails.
     """
     copy = reading.read_index(folder).chosen.get(run_id)
     if copy is None:
         return None
-    saved = of_attempt(CheckpointFiles(folder, run_id, copy.attempt))
+    source = CheckpointFiles(folder, run_id, copy.attempt)
+    saved = of_attempt(source)
+    if saved is None and (path := checkpoint.damaged_file_of(source)):
+        sweep = shlex.quote(files.display_path(folder))
+        raise DamagedFileError(
+            f"{path}: this checkpoint file is damaged; restore it from a backup, or run "
+            f"`fedscale runs remove {sweep} {run_id}` and repeat the run's command"
+        )
     if saved and copy.status == "completed" and saved.round != copy.steps:
         raise files.StoreError(
             f"{files.display_path(folder)}: the run {run_id} completed round {copy.steps}, but its "

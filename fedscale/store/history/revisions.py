@@ -4,7 +4,8 @@ Each content of such a file is also stored as `_revisions/tuning/ID-DIGEST-PAREN
 changes. The names alone give the history. After two folders were merged, it may end in several
 revisions, which `read` combines with a three-way merge.
 
-The plain file remains for other programs, and deleting it resets the content.
+The plain file remains for other programs, and deleting it resets the content. If it has been cut
+short, its revision is read instead.
 """
 
 from __future__ import annotations
@@ -122,7 +123,8 @@ def read(folder: files.Place, name: str, prevails: Prevails | None = None) -> by
         return plain
     contents = {head: history.content(head) for head in heads}
     heads.sort(key=lambda head: -len(contents[head]))  # The first one decides conflicts.
-    if _digest(plain) in history.digests.values():
+    is_truncated = any(content.startswith(plain) for content in contents.values())
+    if is_truncated or _digest(plain) in history.digests.values():
         first = heads.pop(0)
         merged = contents[first]
         included = history.ancestors(first)

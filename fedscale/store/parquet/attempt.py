@@ -39,8 +39,13 @@ def _next_id(previous: str) -> str:
 class Attempt:
     """The writer of one attempt's rows. With an empty `root`, it stores nothing."""
 
-    def __init__(self, root: str, sweep: str, run_id: str, resume: bool) -> None:
-        """Register a new attempt; with `resume`, it takes over the run's stored progress."""
+    def __init__(
+        self, root: str, sweep: str, run_id: str, resume: bool, after: str | None = None
+    ) -> None:
+        """Register a new attempt; with `resume`, it takes over the run's stored progress.
+
+        `after` is the ID of the last attempt whose progress is outdated, if there is one.
+        """
         self.root = root
         self.sweep = sweep
         self.run_id = run_id
@@ -53,15 +58,16 @@ class Attempt:
         check_names(sweep, run_id)
         self._system, self._folder = folder_of(root, sweep)
         self._run_folder = f"{self._folder}/{LIVE}/{run_id}"
-        reading.retry_read(lambda: self._begin(resume))
+        reading.retry_read(lambda: self._begin(resume, after))
 
-    def _begin(self, resume: bool) -> None:
+    def _begin(self, resume: bool, after: str | None) -> None:
         place = files.join(self.root, self.sweep)
         earlier_ids = checkpoint_files.attempts(self._system, self._folder, self.run_id)
-        self.id = _next_id(earlier_ids[-1])
+        self.id = _next_id(max(earlier_ids[-1], after or ""))
         own_files = CheckpointFiles(place, self.run_id, self.id)
         own_files.register()
-        if resume and (source := checkpoint.find(place, self.run_id, earlier_ids)):
+        usable_ids = checkpoint_files.later_than(after, earlier_ids)
+        if resume and (source := checkpoint.find(place, self.run_id, usable_ids)):
             self._take_over(source, own_files)
 
     def _take_over(self, source: CheckpointFiles, own_files: CheckpointFiles) -> None:
@@ -88,7 +94,7 @@ class Attempt:
                 with suppress(files.StoreError):  # Retries must not fill a disk with copies.
                     own_files.remove()
                 raise
-            if copy.status == "failed":  # That attempt has certainly ended.
+            if copy.status in ("failed", "stopped"):  # That attempt has certainly ended.
                 source.remove()
         self.resumes = True
 

@@ -19,7 +19,7 @@ import pyarrow.compute as pc
 from fedscale.core.nested import leaves
 from fedscale.store.io import files
 from fedscale.store.io.read_cache import ReadCache
-from fedscale.store.parquet import packs, reading
+from fedscale.store.parquet import packs, reading, replacements
 from fedscale.store.parquet.index import Copy, RunIndex
 from fedscale.store.parquet.listing import (
     Listing,
@@ -89,7 +89,7 @@ class History:
 
     def _update_index(self) -> None:
         """List the sweep's files again, and read the records that have changed."""
-        with self._records.refreshing():
+        with self._records.refreshing(), replacements.shown():
             self._index = RunIndex.read(list_results(self.system, self.folder))
 
     def _read_once(self, run_id: str, after: int) -> StoredRun:

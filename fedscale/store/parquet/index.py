@@ -9,6 +9,8 @@ reader agrees, and so do both directions of a merge. In order, it prefers the co
 3. has diverged or was pruned, unless a later attempt is continuing it;
 4. belongs to the later attempt;
 5. lies in a pack, and in the later one.
+
+Once a run's replacement by `--fresh` has finished, even by diverging, its outdated copies drop out.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ import pyarrow as pa
 
 from fedscale.store.checkpoints import checkpoint_files
 from fedscale.store.io import files
+from fedscale.store.parquet import replacements
 from fedscale.store.parquet.listing import DamagedFileError, Listing, RunFile, without_overlaps
 from fedscale.store.parquet.schemas import SCHEMAS
 from fedscale.store.parquet.tables import read, read_file, select_runs
@@ -29,6 +32,8 @@ from fedscale.store.parquet.tables import read, read_file, select_runs
 ATTEMPT = "attempt_id"
 COLUMNS = ("run_id", ATTEMPT, "status", "steps")
 """The columns of the `runs` table on which the choice depends."""
+_CUT_SHORT = ("diverged", "pruned")
+"""The statuses of runs that have a final result without all their rounds."""
 
 
 class Copy(NamedTuple):
@@ -91,6 +96,7 @@ class RunIndex:
     def _choose(self, copies: Sequence[Copy]) -> Copy:
         if len(copies) == 1:
             return copies[0]
+        copies = self._counting_replacements(copies) or copies
         preferred = [copy for copy in copies if self.is_completed(copy)]
         if len({copy.attempt for copy in preferred}) > 1:
             saved = [copy for copy in preferred if (copy.run_id, copy.attempt) in self._checkpoints]
@@ -98,9 +104,32 @@ class RunIndex:
         if not preferred:
             # A run is unpacked before it is continued.
             latest = max((copy.attempt for copy in copies if not copy.pack), default="")
-            stopped = (copy for copy in copies if copy.status in ("diverged", "pruned"))
+            stopped = (copy for copy in copies if copy.status in _CUT_SHORT)
             preferred = [copy for copy in stopped if copy.pack or copy.attempt == latest]
         return max(preferred or copies, key=lambda copy: (copy.attempt, copy.pack, copy.file.path))
+
+    def _counting_replacements(self, copies: Sequence[Copy]) -> list[Copy]:
+        """Return the copies that replace a run's outdated ones, if they count already."""
+        if len({copy.attempt for copy in copies}) == 1:
+            return []
+        last_outdated = self.outdated_attempts.get(copies[0].run_id)
+        if last_outdated is None:
+            return []
+        later = [copy for copy in copies if copy.attempt > last_outdated]
+        has_finished = any(self.is_completed(copy) or copy.status in _CUT_SHORT for copy in later)
+        return later if has_finished or replacements.are_shown.get() else []
+
+    @cached_property
+    def outdated_attempts(self) -> dict[str, str]:
+        """The last outdated attempt of each run that `--fresh` has been applied to."""
+        return replacements.read(self.listing.system, self.listing.folder)
+
+    def awaits_replacement(self, run_id: str) -> bool:
+        """Return whether a run's completed copy counts only until its replacement has finished."""
+        copy = self.chosen.get(run_id)
+        if copy is None or run_id not in self.outdated_attempts:
+            return False
+        return copy.attempt <= self.outdated_attempts[run_id] and self.is_completed(copy)
 
     def is_completed(self, copy: Copy) -> bool:
         """Return whether a copy has the status "completed" and the files for all its rounds."""

@@ -69,6 +69,11 @@ class Listing:
 class DamagedFileError(StoreError):
     """A result file is corrupt or inconsistent with the other files of its sweep."""
 
+    @property
+    def path(self) -> str:
+        """The file's path for display, with which the message begins."""
+        return files.display_path(str(self).partition(": ")[0])
+
 
 def folder_of(place: Place, sweep: str) -> tuple[fs.FileSystem, str]:
     """Return the filesystem and path of a sweep's folder."""

@@ -374,6 +374,8 @@ def _discard_replaced(index: RunIndex, run_ids: Iterable[str], place: str) -> No
         in_packs = [copy for copy in index.copies[run_id] if copy.pack and copy != chosen]
         if in_packs and not chosen.pack:  # Only packing shows that the chosen files are intact.
             continue
+        if len(index.copies[run_id]) > 1 and index.awaits_replacement(run_id):
+            continue  # The replacement resumes from its files.
         run_files = live_files.get(run_id, [])
         leftovers = [file for file in run_files if chosen.pack or file.attempt != chosen.attempt]
         if checkpoint_counts[run_id] > 1:

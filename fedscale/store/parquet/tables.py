@@ -94,9 +94,17 @@ def read_file(
     except (pa.ArrowException, OSError) as error:
         raise DamagedFileError(
             f"{file.path}: this is not a complete Parquet file ({files.one_line(error)}); restore "
-            "it from a backup, or delete it and rerun the sweep"
+            f"it from a backup, or {_remedy(table, file)}"
         ) from None
     return pa.table(arrays)
+
+
+def _remedy(table: str, file: RunFile) -> str:
+    if file.run_id:  # The run's other files would pass for complete results.
+        return "delete its folder and repeat the command"
+    if table == "clusters":  # Runs count as completed without this table.
+        return "delete it and repeat the command with --fresh"
+    return "delete it and repeat the command"
 
 
 def _read_parquet(system: fs.FileSystem, path: str, columns: Sequence[str]) -> pa.Table | Exception:

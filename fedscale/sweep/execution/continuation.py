@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from fedscale.config import RunConfig
+from fedscale.core.part import Part
+from fedscale.engine import extension
 from fedscale.models.full.custom import ModuleBackbone
+from fedscale.store.checkpoints.checkpoint import Checkpoint
 from fedscale.sweep.estimates.sample_counts import split_size
 
 
 def why_restart(run: RunConfig, length: int) -> str:
-    """Return why a run cannot continue from a run of `length` rounds, or "" if it can.
+    """Return why a run's settings keep it from continuing a run of `length` rounds, or "".
 
-    It cannot if a fresh run's first rounds could differ from those of the shorter run.
+    They do if a fresh run's first rounds could differ from those of the shorter run.
     """
     if run.devices and run.devices.budget:
         return "devices.budget may have ended the shorter run early"
@@ -19,9 +24,10 @@ def why_restart(run: RunConfig, length: int) -> str:
     if run.serves or run.total_steps % run.rounds:
         return "the server takes a final step"
     # `own_parts` are the user's components. A plain PyTorch module cannot read `rounds`.
-    custom = [part.as_setting for part in run.own_parts if not isinstance(part, ModuleBackbone)]
-    if custom:
-        return f"the custom {' and '.join(custom)} may depend on rounds"
+    observed = extension.observed_parts(run)
+    custom = [part for part in run.own_parts if not isinstance(part, ModuleBackbone)]
+    if unobserved := [part for part in custom if part not in observed]:
+        return _blame(unobserved, extension.UNOBSERVED)
     if run._depends_on_length:
         return f"{run.method} depends on the number of rounds"
     if run.compression and run.graph and run.graph.resample:
@@ -35,6 +41,23 @@ def why_restart(run: RunConfig, length: int) -> str:
     if _may_evaluate_subset(run):
         return "with data.eval_size, only the last round is evaluated on all samples"
     return ""
+
+
+def why_custom_code_restarts(run: RunConfig, shorter: Checkpoint) -> str:
+    """Return why a run's custom code keeps it from continuing a shorter run's checkpoint, or ""."""
+    parts = extension.observed_parts(run)
+    if not parts:
+        return ""
+    if obstacle := shorter.past.get("extension_obstacle", extension.UNOBSERVED):
+        return _blame(parts, obstacle)
+    # Building a configuration calls hooks such as `check`, which may keep what they read.
+    watcher = extension.CustomCodeWatcher(run)
+    watcher.call(run.replace, {"rounds": run.rounds})
+    return _blame(parts, extension.READS_ROUNDS) if watcher.has_read_rounds else ""
+
+
+def _blame(parts: Sequence[Part], obstacle: str) -> str:
+    return f"the custom {' or '.join(part.as_setting for part in parts)} {obstacle}"
 
 
 def _may_evaluate_subset(run: RunConfig) -> bool:

@@ -22,9 +22,17 @@ class Dispatcher:
     Args:
         proposers: The sources of runs.
         prepare: Called with each run before it starts.
+        on_pruned: Called with each run that the user has stopped and that counts as pruned, and
+            with the reason.
     """
 
-    def __init__(self, proposers: Sequence[Proposer], prepare: Callable[[RunConfig], None]) -> None:
+    def __init__(
+        self,
+        proposers: Sequence[Proposer],
+        prepare: Callable[[RunConfig], None],
+        on_pruned: Callable[[RunConfig, str], None] = lambda run, reason: None,
+    ) -> None:
+        self._on_pruned = on_pruned
         self._proposers = deque(proposers)
         self._prepare = prepare
         self._running: dict[str, _Proposal] = {}
@@ -84,7 +92,10 @@ class Dispatcher:
             return
         proposer, run = self._running.pop(trial_id)
         self._running_ids.remove(run.run_id)
-        if result and result.get("done") and result["conclusive"]:
+        if result and result.get("status") == "stopped":
+            if proposer.stop(run):
+                self._on_pruned(run, result["reason"])
+        elif result and result.get("done") and result["conclusive"]:
             proposer.finish(run, float(result["score"]))
         else:
             proposer.finish(run, None)

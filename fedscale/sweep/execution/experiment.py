@@ -14,9 +14,9 @@ from __future__ import annotations
 
 import tempfile
 import time
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
@@ -34,7 +34,7 @@ from fedscale.store import activity
 from fedscale.store.io import files, logs
 from fedscale.store.parquet import store
 from fedscale.store.searches.trials import VALIDATION
-from fedscale.sweep.execution import backlog
+from fedscale.sweep.execution import backlog, steering
 from fedscale.sweep.execution.dispatcher import Dispatcher
 from fedscale.sweep.execution.interrupt import StopHandler
 from fedscale.sweep.execution.nodes import Nodes
@@ -43,7 +43,7 @@ from fedscale.sweep.execution.result import TrialResult
 from fedscale.sweep.execution.retries import Retries, blamed
 from fedscale.sweep.execution.shared_problems import SearchedProblems
 from fedscale.sweep.execution.watchdog import Watchdog
-from fedscale.sweep.output.progress import ShowProgress, SilentReporter, last_error
+from fedscale.sweep.output.progress import Display, ShowProgress, SilentReporter, last_error
 from fedscale.sweep.trial import Failure, Trial, TrialContext, placement, trial_result
 
 if TYPE_CHECKING:
@@ -74,6 +74,7 @@ class Stage:
         is_followed: Whether the next stage may join this one's experiment. It may be set only
             if Ray stays connected after this stage.
         max_silence: The seconds without progress after which an attempt fails, or None.
+        outdated_attempts: For each run that replaces stored results, their last attempt's ID.
     """
 
     dispatcher: Dispatcher
@@ -89,6 +90,7 @@ class Stage:
     on_abort: Callable[[str], None]
     is_followed: bool = False
     max_silence: float | None = None
+    outdated_attempts: Mapping[str, str] = field(default_factory=dict)
 
     def can_join(self, first: Stage) -> bool:
         """Return whether this stage's trials fit the experiment that was started for `first`."""
@@ -174,6 +176,7 @@ class _Relay(Searcher):
                 "restarted": self.retries.has_lost_process(trial_id),
                 "known_result": self.retries.known_result(trial_id),
                 "problem": self._problems.reference(run),
+                "outdated_attempt": self.stage.outdated_attempts.get(run.run_id),
                 **self.extra_config,
             }
         if not self.stage.dispatcher.is_idle:
@@ -303,7 +306,14 @@ class _Relay(Searcher):
             self._refreshed_at = time.monotonic()
             self._watch_nodes()
             self.watchdog.check()
+            if Display.active is not None:
+                Display.active.log_overview(self._describe_running)
         return self.error is not None or self.needs_experiment or bool(self.retries.stop_reason)
+
+    def _describe_running(self) -> list[str]:
+        context = self.stage.context
+        folder = files.join(context.root, context.sweep)
+        return steering.describe_running(folder, self.retries.started_runs, context.title)
 
     def report_training(self) -> None:
         """Tell `fedscale watch` that runs train, and in which folder if they are tuning trials."""

@@ -31,7 +31,7 @@ class FailedTrials:
 
     def __init__(self, plan: Plan) -> None:
         self._plan = plan
-        runs = plan.recorded()
+        runs = plan.ledger.with_replacements(plan.recorded())
         self._statuses = dict.fromkeys(plan.reasons, "failed")  # Some runs could store nothing.
         self._statuses.update(zip(runs["run_id"], runs["status"], strict=True))
 
@@ -64,13 +64,17 @@ class FailedTrials:
         """Make a race forget its failed runs, and everything that it has derived from them."""
         log = race._log
         for run_id, score in list(log.scores.items()):
-            if score is None and self._statuses.get(run_id) != "diverged":
+            if score is None and not self._has_lost(run_id):
                 del log.scores[run_id]
         for run_id in self._failed(log.spikes):
             del log.spikes[run_id]
         for name in vars(race).keys() - {"study", "_log"}:
             if isinstance(getattr(type(race), name, None), cached_property):
                 delattr(race, name)
+
+    def _has_lost(self, run_id: str) -> bool:
+        """Return whether a run lacks a score because of its settings or the user's choice."""
+        return self._statuses.get(run_id) in ("diverged", "pruned")
 
     def _failed(self, run_ids: Collection[str]) -> set[str]:
         stored = (run_id for run_id in run_ids if run_id in self._statuses)
@@ -95,7 +99,7 @@ class FailedTrials:
         run_ids = run_ids - plan.started
         plan.progress.run_ids -= run_ids
         plan._compaction.wait()
-        plan.ledger._delete(self._failed(run_ids))
+        plan.ledger._delete(self._failed(run_ids) - plan.ledger.awaiting_replacement())
         if plan.request.prune:  # A reused run would report no intermediate scores to the pruner.
             plan.progress.done -= run_ids
             plan.ledger._outdated_ids.update(run_ids)

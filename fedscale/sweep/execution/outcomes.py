@@ -9,10 +9,10 @@ RESULT_STATUSES = ("completed", "diverged", "pruned")
 
 
 class Outcome(Enum):
-    """How an attempt has ended. A repeated command tries all but a `RESULT` again."""
+    """How an attempt has ended. Only a `RESULT` is never tried again by the same command."""
 
     RESULT = auto()
-    """The run has completed or diverged, or has saved further rounds."""
+    """The run has completed or diverged, was stopped by the user, or has saved further rounds."""
     STORAGE_ERROR = auto()
     """The store or a disk has failed. The run is retried with back-off."""
     MACHINE_ERROR = auto()

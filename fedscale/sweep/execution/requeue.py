@@ -111,7 +111,7 @@ class Attempt:
         self._write_progress("")  # An empty file tells slurm.sh that there is no progress yet.
 
     def discarded(self) -> None:
-        """Record that `--fresh` has discarded the stored results."""
+        """Record that `--fresh` has marked the stored results as outdated."""
         if not self.fresh_since:
             self.fresh_since = provenance.now()
             self._save()

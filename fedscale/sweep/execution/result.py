@@ -6,7 +6,7 @@ from typing import Any, Literal, TypedDict
 
 from fedscale.sweep.execution.outcomes import Outcome
 
-Status = Literal["running", "completed", "diverged", "failed"]
+Status = Literal["running", "completed", "diverged", "failed", "stopped"]
 
 
 class _AddedByTune(TypedDict, total=False):
@@ -27,7 +27,7 @@ class TrialResult(_AddedByTune):
     done: bool
     """True makes Tune end the trial."""
     reached: int
-    """The last saved round. After an error, it is the run's total, which the progress bar skips."""
+    """The last saved round. After an error or a stop, it is the run's total, for the display."""
     rounds_done: int
     """The increase of `reached` since the trial's previous result."""
 
@@ -40,7 +40,7 @@ class TrialResult(_AddedByTune):
 
     outcome: Outcome
     reason: str
-    """The message of the error that has ended the run, or ""."""
+    """Why the run has ended early, or ""."""
     signature: str
     """Equal for the same error in different runs, rounds and clients."""
     nodes: list[str]

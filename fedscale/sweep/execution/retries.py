@@ -137,6 +137,11 @@ class Retries:
             )
         return time.monotonic() < run.waits_until
 
+    @property
+    def started_runs(self) -> list[RunConfig]:
+        """The runs that have a trial, starting with the oldest."""
+        return [run.config for run in self._started.values()]
+
     def has_lost_process(self, trial_id: str) -> bool:
         """Return whether the process of an earlier attempt has died."""
         return self._started[trial_id].has_lost_process

@@ -10,7 +10,8 @@ the `Plan` test the winners.
 
 from __future__ import annotations
 
-from contextlib import ExitStack, nullcontext
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -27,6 +28,7 @@ from fedscale.store.searches import inherited
 from fedscale.sweep.estimates import dry_run
 from fedscale.sweep.execution import outage, unfinished
 from fedscale.sweep.execution.interrupt import STOPPED, StopHandler
+from fedscale.sweep.execution.outcomes import RESULT_STATUSES
 from fedscale.sweep.leaderboards import stored_baselines
 from fedscale.sweep.options import FAILED
 from fedscale.sweep.output import summary
@@ -114,6 +116,7 @@ def _train(
         with (
             stop.immediate(),  # In this block, Ctrl-C, SIGTERM and SIGHUP raise KeyboardInterrupt.
             plan.only_writer(),  # The results folder is locked against other sweeps.
+            _replacing_runs(plan, tuning, console, stop),
             code_record.record(plan),
             code_record.record(tuning) if tuning else nullcontext(),
             activity.recorded(
@@ -142,6 +145,27 @@ def _train(
                     plan.ledger.pack(console)  # This combines the runs' small result files.
     except KeyboardInterrupt:
         stop.requested = True
+
+
+@contextmanager
+def _replacing_runs(
+    plan: Plan, tuning: TuningPlan | None, console: Console, stop: StopHandler
+) -> Iterator[None]:
+    """Set damaged runs aside before training, and afterwards delete those of replaced searches."""
+    phases = [tuning, plan] if tuning else [plan]
+    if plan.request.train:
+        for phase in phases:
+            phase.ledger.set_aside_damaged(console)
+    yield
+    has_tested = plan.progress.has_winners or not tuning
+    if plan.request.fresh and has_tested and not _stop_reason(plan, tuning, stop):
+        for phase in filter(_has_finished, phases):
+            phase.ledger.remove_unrepeated(phase.run_ids)
+
+
+def _has_finished(plan: Plan) -> bool:
+    runs = plan.ledger.with_replacements(plan.recorded())
+    return plan.run_ids <= set(runs.loc[runs["status"].isin(RESULT_STATUSES), "run_id"])
 
 
 def _stop_reason(plan: Plan, tuning: TuningPlan | None, stop: StopHandler) -> str:

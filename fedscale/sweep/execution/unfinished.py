@@ -16,6 +16,8 @@ def select(plan: Plan, console: Console) -> None:
 
     The caller must hold the lock on the results folder.
     """
+    if plan.request.train:
+        plan.ledger.set_aside_damaged(console)
     plan.ledger.pack(console)  # This combines the small result files that a killed sweep has left.
     plan.skip_completed(console)
     if not plan.request.train:  # With `--no-train`, the sweep only reports completed runs.

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from rich.console import Console
@@ -32,6 +33,8 @@ def report(plan: Plan, runs: pd.DataFrame, console: Console, resume_command: str
 
     `runs` has all runs in the results folder. Only the planned ones determine the status.
     """
+    if plan.request.train:
+        runs = plan.ledger.with_replacements(runs)
     shown = runs[runs["run_id"].isin(table_runs.run_ids(plan))]
     listed = shown[~shown["status"].isin(["completed", "pruned"])]
     unsuccessful = listed[listed["run_id"].isin(plan.run_ids)]
@@ -52,14 +55,22 @@ def report(plan: Plan, runs: pd.DataFrame, console: Console, resume_command: str
         if subject not in reported_ids:
             console.print(f"{subject}: {reason}")
 
+    report_outdated(plan, console)
     is_incomplete = bool(missing_ids) or ABORTED in plan.reasons
     if is_incomplete or _has_resumable_run(unsuccessful):
         console.print(f"resume with: {resume_command}")
     _report_warnings(shown, console)
 
-    # Divergence is a result of the experiment, and not a failure of the sweep.
-    has_failed_run = unsuccessful["status"].ne("diverged").any()
+    # Divergence is a result of the experiment, and a stop is the user's choice.
+    has_failed_run = not unsuccessful["status"].isin(["diverged", "stopped"]).all()
     return FAILED if is_incomplete or has_failed_run else 0
+
+
+def report_outdated(plan: Plan, console: Console) -> None:
+    """Say how many planned runs still show the results that `--fresh` is to replace."""
+    with suppress(files.StoreError):  # The summary reports unreadable results.
+        if count := len(plan.ledger.awaiting_replacement() & plan.run_ids):
+            console.print(f"{count} runs keep their earlier results until they are replaced")
 
 
 def _report_unsuccessful_runs(
@@ -95,8 +106,8 @@ def _log_path(plan: Plan, run_id: str) -> str:
 
 
 def _has_resumable_run(unsuccessful: pd.DataFrame) -> bool:
-    """Return whether a run is unfinished, or was stopped by a storage or node failure."""
-    is_unfinished = unsuccessful["status"].eq("running")
+    """Return whether a run is unfinished or stopped, or has lost its store or node."""
+    is_unfinished = unsuccessful["status"].isin(["running", "stopped"])
     was_cut_off = unsuccessful["reason"].fillna("").str.startswith(("StoreError", "WorkerLost"))
     return bool((is_unfinished | was_cut_off).any())
 

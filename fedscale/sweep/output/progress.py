@@ -104,8 +104,7 @@ class Display:
         if self.notebook is None and not console.is_terminal:
             console.print(f"{runs} runs, {rounds} rounds in total ...")
         self.started = time.monotonic()
-        self.last_line = self.started
-        """The time at which the latest log line was printed."""
+        self._last_overview = self.started
         self._first_result: tuple[float, int] | None = None
         """The time of the first result, and the rounds that were done by then."""
 
@@ -116,7 +115,16 @@ class Display:
         """Print a log line, unless a live progress line is being shown."""
         if self.notebook is None and not self.console.is_terminal:
             self.console.print(f"{self._title()}: {text}", highlight=False)
-            self.last_line = time.monotonic()
+
+    def log_overview(self, describe_running: Callable[[], list[str]]) -> None:
+        """Once a minute, add the sweep's progress and that of its running runs to the log."""
+        is_log = self.notebook is None and not self.console.is_terminal
+        if not is_log or time.monotonic() - self._last_overview < LOG_INTERVAL_S:
+            return
+        self._log(self._format_progress())
+        for line in describe_running():
+            self.console.print(f"  {line}", highlight=False)
+        self._last_overview = time.monotonic()
 
     def _format_progress(self) -> str:
         """Format the finished rounds, the elapsed time and the estimated remaining time."""
@@ -208,11 +216,9 @@ class Display:
             if best_text:
                 outcome += f", {best_text}"
             self._log(f"{result['title']}: {outcome}")
-        elif time.monotonic() - self.last_line > LOG_INTERVAL_S:
-            self._log(self._format_progress())
 
     def _count_ended_run(self, result: TrialResult) -> None:
-        """Record the last result of a run that has completed, diverged or failed."""
+        """Record the last result of a run that has completed, diverged, failed or been stopped."""
         run_id = result["run_id"]
         self.runs += run_id not in self.finished
         self.finished.add(run_id)

@@ -125,7 +125,7 @@ def _follow_up(plan: Plan) -> str:
 def describe_progress(plan: Plan, noun: str) -> str:
     """Return a text such as "3 of 12 runs are complete", where `noun` is "runs"."""
     completed = reading.completed_run_ids(plan.request.results, plan.sweep.name)
-    num_completed = len(completed & plan.run_ids)
+    num_completed = len((completed & plan.run_ids) - plan.ledger.awaiting_replacement())
     return f"{num_completed} of {plan.count} {noun} are complete"
 
 
@@ -134,13 +134,14 @@ def report_stop(plan: Plan, progress: str, console: Console, resume_command: str
     for error in plan.reasons.values():
         console.print(error)
     console.print(f"stopped; {progress}")
+    failures.report_outdated(plan, console)
     console.print(f"resume with: {resume_command}")
 
 
 def how_to_resume(plan: Plan, has_started: bool) -> str:
     """Return what the user must type or call to resume the sweep."""
     if _is_from_command_line(plan):
-        # Once runs have started, `--fresh` has discarded the old results and must not be repeated.
+        # Once runs have started, `--fresh` has marked the old results and must not be repeated.
         return build_resume_command(fresh=plan.request.fresh and not has_started)
     return "run()" if in_notebook() else "run the script again"
 

@@ -6,6 +6,8 @@ of the settings and the seed, so runs with the same ID in two sweeps are identic
 
 A sweep calls `Ledger.copy` to take completed runs from other sweeps, `Ledger.ready` before it
 starts runs, and `Ledger.pack` after runs have finished.
+
+A completed run that starts again stays stored until its replacement has finished.
 """
 
 from __future__ import annotations
@@ -25,9 +27,9 @@ from fedscale.store.checkpoints.retention import Retention
 from fedscale.store.copying import copy_checkpoints, copy_stopped, matching_runs, stored_run_ids
 from fedscale.store.io import files, logs
 from fedscale.store.migrations import invalidated
-from fedscale.store.parquet import packs, reading
+from fedscale.store.parquet import damage, packs, reading, replacements
 from fedscale.store.parquet.listing import folder_of, list_results
-from fedscale.sweep.execution.continuation import why_restart
+from fedscale.sweep.execution.continuation import why_custom_code_restarts, why_restart
 from fedscale.sweep.migrations import set_aside
 from fedscale.sweep.migrations.first_release import upgrade
 from fedscale.sweep.migrations.older_runs import match_older_runs
@@ -68,6 +70,10 @@ class Ledger:
         """Last committed round of each resumed run, by run ID."""
         self.restarts = Counter[str]()
         """The number of runs that cannot continue a shorter completed run, by reason."""
+        self.outdated_attempts: dict[str, str] = {}
+        """The last outdated attempt of each prepared run that replaces a completed one."""
+        self._notes: list[str] = []
+        self._has_checked_files = False
         self._invalidated_by_sweep: dict[str, set[str]] = {}
         self._packer: packs.Packer | None = None
         """Appends runs to the packs and remembers their contents, to avoid reading them again.
@@ -77,8 +83,45 @@ class Ledger:
 
     def _completed(self) -> frozenset[str]:
         """Return the IDs of the sweep's completed runs, which its plan need not run again."""
-        unusable_ids = self._outdated_ids | self.invalidated.keys()
+        unusable_ids = self._outdated_ids | self.invalidated.keys() | self.awaiting_replacement()
         return reading.completed_run_ids(*self.place) - unusable_ids
+
+    def awaiting_replacement(self) -> set[str]:
+        """Return the IDs of the completed runs whose replacement by `--fresh` has not finished."""
+        outdated_ids = replacements.read(*folder_of(*self.place)).keys()
+        if not outdated_ids:
+            return set()
+        return set(filter(reading.read_index(self._folder).awaits_replacement, outdated_ids))
+
+    def with_replacements(self, runs: pd.DataFrame) -> pd.DataFrame:
+        """Return the table `runs` with the unfinished replacements instead of the outdated runs."""
+        try:
+            outdated_ids = self.awaiting_replacement() & set(runs["run_id"])
+            if not outdated_ids:
+                return runs
+            with replacements.shown():
+                latest = reading.load(self._folder, "runs", {"run_id": runs["run_id"]})
+        except files.StoreError:  # The summary reports unreadable results.
+            return runs
+        is_not_started = latest["run_id"].isin(outdated_ids) & (latest["status"] == "completed")
+        return latest[~is_not_started]
+
+    def set_aside_damaged(self, console: Console) -> None:
+        """Make the runs with a damaged file of their own start again, and say so."""
+        if self._has_checked_files:
+            return
+        self._has_checked_files = True
+        for run_id, path in damage.set_aside_damaged(self._folder).items():
+            self._note_damage(run_id, path)
+        self.print_notes(console)
+
+    def _note_damage(self, run_id: str, path: str) -> None:
+        self._notes.append(f"{run_id} starts again, because {path} is damaged")
+
+    def print_notes(self, console: Console) -> None:
+        """Print why runs start again, unless that has been printed."""
+        while self._notes:
+            console.print(self._notes.pop(0), highlight=False, markup=False)
 
     @cached_property
     def invalidated(self) -> dict[str, str]:
@@ -237,16 +280,19 @@ class Ledger:
             StoreError: A file cannot be read, written or removed.
         """
         self.set_aside(run.run_id for run in runs)
-        # Stored runs resume if they have a usable checkpoint, and are deleted otherwise.
         stored_ids = {run.run_id for run in runs} & self._existing_ids
         if stored_ids:
-            self._packer = None  # Both steps below may change the packs.
+            self._packer = None  # The steps below may change the packs.
+            self._prepare_replacements(stored_ids)
+        # The other stored runs resume if they have a usable checkpoint, and are deleted otherwise.
+        stored_ids -= self.outdated_attempts.keys()
         if stored_ids and not self.fresh:
             self._prepare_to_resume(stored_ids)
         self._delete(stored_ids - self.begun.keys())
 
         # The runs that would start from round 1 may instead continue a shorter run in `done`.
         new_runs = [run for run in runs if run.run_id not in self.begun and run.rounds]
+        new_runs = [run for run in new_runs if run.run_id not in self.outdated_attempts]
         if not (done and new_runs):
             return 0
         return self._extend_shorter_runs(new_runs, done)
@@ -257,14 +303,43 @@ class Ledger:
         # `clean_up` deletes incomplete writes, and returns the IDs of the runs that have results.
         return packs.clean_up(*self.place) | checkpoint.saved_runs(*self.place)
 
+    def _prepare_replacements(self, run_ids: set[str]) -> None:
+        """Mark the completed runs that start again as outdated, and resume earlier replacements."""
+        index = reading.read_index(self._folder)
+        begun_ids = set() if self.fresh else set(filter(index.awaits_replacement, run_ids))
+        for run_id in begun_ids:
+            self.outdated_attempts[run_id] = index.outdated_attempts[run_id]
+            self._look_for_checkpoint(run_id)
+
+        restarted_ids = run_ids if self.fresh else (run_ids & self._outdated_ids) - begun_ids
+        last_attempts = {
+            run_id: max(copy.attempt for copy in index.copies[run_id])
+            for run_id in restarted_ids & index.chosen.keys()
+            if index.is_completed(index.chosen[run_id])
+        }
+        if last_attempts:
+            replacements.record(self._folder, last_attempts)
+            self.outdated_attempts.update(last_attempts)
+
+    def remove_unrepeated(self, repeated_ids: Collection[str]) -> None:
+        """Delete the outdated runs of a replaced search that the new search has not repeated."""
+        self._packer = None
+        self._delete(self.outdated_attempts.keys() - set(repeated_ids))
+
     def _prepare_to_resume(self, run_ids: set[str]) -> None:
         """Unpack the runs that have a checkpoint, and add those that can resume to `begun`."""
         checkpointed = run_ids & checkpoint.saved_runs(*self.place)
         packs.remove_or_unpack(*self.place, reopen=checkpointed)
         # `counted` yields the items of a collection, and prints the progress if that is slow.
         for run_id in counted(run_ids - self._outdated_ids, "reading checkpoints"):
-            if saved := checkpoint.resumable(*self.place, run_id):
-                self.begun[run_id] = saved.round
+            self._look_for_checkpoint(run_id)
+
+    def _look_for_checkpoint(self, run_id: str) -> None:
+        after = self.outdated_attempts.get(run_id)
+        if saved := checkpoint.resumable(*self.place, run_id, after):
+            self.begun[run_id] = saved.round
+        elif path := checkpoint.damaged_file(self._folder, run_id, after):
+            self._note_damage(run_id, path)
 
     def _delete(self, run_ids: set[str]) -> None:
         """Delete the checkpoints, logs and results of runs that start over."""
@@ -286,20 +361,11 @@ class Ledger:
         resume_rounds: dict[str, int] = {}  # new run's ID → last round of the shorter run
         for run in counted(runs, "looking for shorter runs"):
             rounds_by_id = self._shorter_runs(run, done)
-            # An obstacle is the reason why a shorter run cannot be continued, or "" if it can.
-            obstacles = {
-                run_id: why_restart(run, num_rounds) for run_id, num_rounds in rounds_by_id.items()
-            }
-            usable_ids = [run_id for run_id, obstacle in obstacles.items() if not obstacle]
-            if usable_ids:
-                longest_id = usable_ids[0]
+            if longest_id := self._choose_shorter_run(run, rounds_by_id):
                 # In some protocols, `rounds` counts cycles of several communication rounds.
                 steps_per_round = run.total_steps // run.rounds
                 shorter_ids[run.run_id] = longest_id
                 resume_rounds[run.run_id] = rounds_by_id[longest_id] * steps_per_round
-            elif obstacles:
-                first_obstacle = next(iter(obstacles.values()))
-                self.restarts[first_obstacle] += 1
         if not shorter_ids:
             return 0
 
@@ -310,6 +376,24 @@ class Ledger:
             checkpoint.branch(*self.place, shorter_ids[run_id], run_id)
             self.begun[run_id] = resume_rounds[run_id]
         return len(branched)
+
+    def _choose_shorter_run(self, run: RunConfig, rounds_by_id: Mapping[str, int]) -> str:
+        """Return the first of these runs that `run` can continue, or note why there is none."""
+        obstacles = []
+        for run_id, num_rounds in rounds_by_id.items():
+            obstacle = why_restart(run, num_rounds) or self._why_checkpoint_is_unusable(run, run_id)
+            if not obstacle:
+                return run_id
+            obstacles.append(obstacle)
+        self.restarts.update(obstacles[:1])
+        return ""
+
+    def _why_checkpoint_is_unusable(self, run: RunConfig, shorter_id: str) -> str:
+        if saved := checkpoint.read(self._folder, shorter_id):
+            return why_custom_code_restarts(run, saved)
+        if path := checkpoint.damaged_file(self._folder, shorter_id):
+            return f"{path} is damaged"
+        return f"the checkpoint of {shorter_id} is missing"
 
     def _shorter_runs(self, run: RunConfig, done: Collection[str]) -> dict[str, int]:
         """Find the completed runs with a checkpoint that equal `run` but have fewer rounds.
