@@ -48,7 +48,7 @@ from fedscale.engine.errors import (
 from fedscale.engine.evaluation.evaluation_reports import PopulationReport, WorkerReport
 from fedscale.engine.evaluation.stopping import (
     START_EXCLUDED,
-    choice_warnings,
+    best_round_warnings,
     reason_to_exclude_start,
     split_warnings,
     start_row,
@@ -530,7 +530,7 @@ class RoundOrchestrator:
 
     def _complete(self) -> None:
         if "best" in self._history:
-            self._warn(*choice_warnings(self.config, self._best))
+            self._warn(*best_round_warnings(self._best))
         with self._record_failure():
             self.checkpoints._finalize()
         self._record("completed")
@@ -742,10 +742,10 @@ class RoundOrchestrator:
         if stopping is None:
             return {}
         round = last_row["round"]
-        value = self.executor._validate(round, self.evaluated)  # the monitored metric's mean
+        value, loss = self.executor._validation_means(round, self.evaluated)
         if math.isnan(value):
             self._warn(f"early_stopping.monitor={stopping.monitor} was undefined in some rounds")
-        best = stopping._updated(self.config, self._best, round, value)
+        best = stopping._updated(self.config, self._best, round, value, loss)
         last_row |= {VALIDATION_VALUE: value, BEST_ROUND: best.round}
         stops = stopping._stops(best)  # True once the patience has run out
         last_round = round if stops else self.config.total_steps

@@ -19,7 +19,6 @@ from rich.console import Console
 
 from fedscale.cluster import output
 from fedscale.cluster.output import in_notebook
-from fedscale.config.bundled_model import bundled_model_note
 from fedscale.config.subsets import subset_note
 from fedscale.identity.fingerprint import pin_fingerprints
 from fedscale.store import activity
@@ -195,9 +194,9 @@ def _print_notes(plan: Plan, console: Console) -> None:
 
 
 def _experiment_notes(plan: Plan) -> list[str]:
-    """Return the distinct notes on runs that use only a part of their dataset, or a toy model."""
+    """Return the distinct notes on runs that use only a part of their dataset."""
     distinct_data = dict.fromkeys(config.data for config in plan.every)
-    notes = [*map(subset_note, distinct_data), *map(bundled_model_note, plan.every)]
+    notes = map(subset_note, distinct_data)
     return [note for note in dict.fromkeys(notes) if note]
 
 

@@ -34,6 +34,7 @@ from fedscale.sweep.migrations import set_aside
 from fedscale.sweep.migrations.first_release import upgrade
 from fedscale.sweep.migrations.older_runs import match_older_runs
 from fedscale.sweep.output.counting import counted
+from fedscale.sweep.planning import replaced_images
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -75,6 +76,7 @@ class Ledger:
         self._notes: list[str] = []
         self._has_checked_files = False
         self._invalidated_by_sweep: dict[str, set[str]] = {}
+        self._replaced_by_sweep: dict[str, set[str]] = {}
         self._packer: packs.Packer | None = None
         """Appends runs to the packs and remembers their contents, to avoid reading them again.
 
@@ -125,8 +127,8 @@ class Ledger:
 
     @cached_property
     def invalidated(self) -> dict[str, str]:
-        """Why each of the stored runs that a correction affects must start over, by run ID."""
-        return {} if self.fresh else invalidated.in_folder(self._folder)
+        """Why each stored run that a correction or replaced images affect must start over."""
+        return {} if self.fresh else _invalidated_in(self._folder)
 
     def _reread_invalidated(self) -> None:
         """Discard `invalidated` after a migration, which may have changed run IDs."""
@@ -146,7 +148,7 @@ class Ledger:
             folder = files.join(self.place[0], sweep)
             self._invalidated_by_sweep[sweep] = set()
             with suppress(files.StoreError):  # Nothing can be copied from it either.
-                self._invalidated_by_sweep[sweep] = set(invalidated.in_folder(folder))
+                self._invalidated_by_sweep[sweep] = set(_invalidated_in(folder))
         return self._invalidated_by_sweep[sweep]
 
     def causes(self, run_ids: Iterable[str]) -> dict[str, str]:
@@ -247,12 +249,24 @@ class Ledger:
             return [], {}
         found = {sweep: run_ids & wanted.keys() for sweep, run_ids in self._other_sweeps.items()}
         found_ids = set[str]().union(*found.values())
+        for sweep, run_ids in found.items():
+            if run_ids:  # A run with the same ID may have been trained on other images.
+                found_ids -= self._replaced_elsewhere(sweep)
         json_by_id = {
             run_id: wanted[run_id].json_text()
             for run_id in counted(found_ids, "searching other sweeps")
         }
         source_sweeps = [sweep for sweep, run_ids in found.items() if run_ids]
         return source_sweeps, json_by_id
+
+    def _replaced_elsewhere(self, sweep: str) -> set[str]:
+        """Return the IDs of another sweep's runs whose built-in images have been replaced."""
+        if sweep not in self._replaced_by_sweep:
+            self._replaced_by_sweep[sweep] = set()
+            with suppress(files.StoreError):  # Nothing can be copied from it either.
+                folder = files.join(self.place[0], sweep)
+                self._replaced_by_sweep[sweep] = set(replaced_images.in_folder(folder))
+        return self._replaced_by_sweep[sweep]
 
     @cached_property
     def _other_sweeps(self) -> dict[str, set[str]]:
@@ -445,6 +459,10 @@ class Ledger:
                 self._packer = packer
         except files.StoreError as error:  # for example, a full disk; the files remain readable
             console.print(f"results could not be compacted and remain in {packs.LIVE}: {error}")
+
+
+def _invalidated_in(folder: str) -> dict[str, str]:
+    return replaced_images.in_folder(folder) | invalidated.in_folder(folder)
 
 
 def _run_id_with_rounds(run: RunConfig, rounds: int) -> str:
