@@ -284,7 +284,7 @@ class RoundOrchestrator:
             # Every checkpoint stores the dataset's description, so the names are added to it.
             self._dataset_description["client_names"] = self.client_names
         self._fresh_seed: int | None = None
-        if uses_dp_sgd(self.config) or self.config.warm_start:
+        if self.config.privacy or self.config.warm_start:
             trainings, self._fresh_seed = self.workers.guarded(
                 lambda: self.pool.get(self.pool.call(0, privacy_budget.describe_privacy))
             )
