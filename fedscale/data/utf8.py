@@ -7,7 +7,6 @@ import gzip
 import lzma
 import math
 import os
-import re
 import zlib
 from typing import Any, BinaryIO
 
@@ -21,7 +20,6 @@ DECOMPRESSORS: dict[str, Any] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma
 MEMORY_PER_BYTE = 3
 """Every reader holds at least this many copies of a file's text."""
 _BLOCK_BYTES = 2**20
-_LINE_BREAK = re.compile(rb"[\r\n]")
 _MAX_NUL_SHARE = 0.01
 """UTF-16 can be valid UTF-8, with a NUL beside each ASCII character. Stray NULs are rarer."""
 
@@ -80,11 +78,11 @@ def _read_bytes(
         block_start = len(content)
         content += block
         _check_size(max(known_size, len(content)), max_bytes, max_bytes_in_memory)
-        first_break = _LINE_BREAK.search(block)
-        line_end = block_start + first_break.start() if first_break else len(content)
+        breaks = [position for position in map(block.find, b"\r\n") if position >= 0]
+        line_end = block_start + min(breaks, default=len(block))
         if line_end - line_start > max_line_bytes:
             raise _long_line(content, line_start, max_line_bytes)
-        if first_break:
+        if breaks:
             line_start = _after_last_break(content, block_start)
     return content
 
