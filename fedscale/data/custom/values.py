@@ -22,6 +22,7 @@ from rich.filesize import decimal
 from fedscale.data.custom.images import float_images
 from fedscale.data.custom.table import BadDataError, Info
 from fedscale.data.process_memory import process_memory
+from fedscale.data.size_limits import check_padding
 
 CHANNELS = (1, 3, 4)
 """The channel counts of greyscale, RGB and RGBA images."""
@@ -541,7 +542,10 @@ def pad_tokens(samples: Iterable[Any]) -> tuple[np.ndarray, str]:
 
 def pad_flat_tokens(flat: np.ndarray, lengths: np.ndarray) -> tuple[np.ndarray, str]:
     """Do the work of `pad_tokens` for sequences of these `lengths` that are joined end to end."""
-    tokens = np.full((len(lengths), max(1, lengths.max())), PAD, np.int64)
+    longest = int(lengths.max())
+    cause = f"sample {lengths.argmax() + 1:,} has {longest:,} tokens"
+    check_padding(len(lengths) * longest, len(flat), cause, "truncate the longest samples")
+    tokens = np.full((len(lengths), max(1, longest)), PAD, np.int64)
     has_token = np.arange(tokens.shape[1]) < lengths[:, None]  # the leading positions of each row
     tokens[has_token] = flat
     return tokens, padding_note(int(lengths.min()), int(lengths.max()))
