@@ -21,7 +21,7 @@ import numpy as np
 import sklearn
 from sklearn.linear_model import SGDClassifier
 
-from fedscale.data.partition.folds import assign_folds
+from fedscale.data.partition.fold_assignment import assign_folds
 from fedscale.report.table.samples import RunValue, Sample, collect, with_differences
 from fedscale.report.values.cross_validation import Folds
 

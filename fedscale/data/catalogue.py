@@ -25,8 +25,8 @@ from fedscale.data.builtin.sources import DataUnavailableError
 from fedscale.data.custom.images import float_images
 from fedscale.data.custom.mapped import stored_channels
 from fedscale.data.custom.values import UINT8_RANGE, PixelRange, resize_to_square
-from fedscale.data.partition.groups import hold_out_groups, with_every_class
-from fedscale.data.partition.partitioning import Partition, balanced_subset, stratified_holdout
+from fedscale.data.partition.partitioning import Partition, balanced_subset
+from fedscale.data.partition.relations import Relations
 from fedscale.data.scaling import FeatureStatistics, Scale
 
 __all__ = ["CATALOGUE", "DataUnavailableError", "Dataset", "Domain", "Split", "available", "load"]
@@ -96,6 +96,9 @@ class Split:
         _validates: bool (N,), which samples of a training set are the dataset's validation set.
             They follow the other samples, and no client trains on them.
         _groups: int64 (N,), the group of each sample, with `data.group_by`.
+        _related: int64 (N,), wider groups that were found in the data. Held-out sets keep them
+            whole, but simulated partitions do not.
+        _is_series: whether `_related` numbers the dates of a series.
         _identities: int64 (N, K), the values that `_overlap` compares; None if none repeats.
     """
 
@@ -108,6 +111,8 @@ class Split:
     targets: NDArray[Any] | None = None
     _validates: NDArray[np.bool_] | None = field(default=None, kw_only=True)
     _groups: NDArray[np.int64] | None = field(default=None, kw_only=True)
+    _related: NDArray[np.int64] | None = field(default=None, kw_only=True)
+    _is_series: bool = field(default=False, kw_only=True)
     _identities: NDArray[np.int64] | None = field(default=None, kw_only=True)
 
     def __len__(self) -> int:
@@ -125,8 +130,14 @@ class Split:
             rows=chosen if self.rows is None else self.rows[chosen],
             _validates=None if self._validates is None else self._validates[chosen],
             _groups=None if self._groups is None else self._groups[chosen],
+            _related=None if self._related is None else self._related[chosen],
             _identities=None if self._identities is None else self._identities[chosen],
         )
+
+    @property
+    def _relations(self) -> Relations:
+        """What every set that is held out from these samples keeps together."""
+        return Relations(self._groups if self._related is None else self._related, self._is_series)
 
     def _without_validation(self) -> Split:
         """Return the samples that do not come from validation files. They keep their indices."""
@@ -223,9 +234,10 @@ class Dataset:
         _left_out: the number of samples that were read, but belong to neither split.
         layout: the pattern by which the paths of a custom folder were read.
         _mean_image: the pixels (H, W, 3) that models subtract, with `data.scale=center`.
+        _images_sha256: the hash of a run's built-in images, if they were read from files.
         _kept_range: the values that models get for black and white, with `data.scale=keep`.
         _target_scale: a saved model's mean and standard deviation of the regression targets.
-        _is_missing: (columns, rows), a table's empty cells, until a fold has filled them.
+        _is_missing: (columns, rows), a table's empty cells, until the run has filled them.
         _pooled_variance: the variance of all folds' targets, divided by this fold's size relative
             to the average fold. With it, R² averages over the folds to that of the pooled
             predictions. It is None unless some fold's targets vary much less than all of them.
@@ -246,6 +258,7 @@ class Dataset:
     layout: str = field(default="", kw_only=True)
     _left_out: int = field(default=0, kw_only=True)
     _mean_image: NDArray[np.float32] | None = field(default=None, kw_only=True)
+    _images_sha256: str = field(default="", kw_only=True)
     _kept_range: PixelRange | None = field(default=None, kw_only=True)
     _target_scale: list[Any] | None = field(default=None, kw_only=True)
     _is_missing: NDArray[np.bool_] | None = field(default=None, kw_only=True)
@@ -264,20 +277,15 @@ class Dataset:
         `share` is the fraction of each class to hold out. The selection is deterministic, and every
         class keeps at least one training sample. Stated validation files replace that selection.
         """
-
-        def held_out(class_size: int) -> int:
-            return min(max(1, round(share * class_size)), class_size - 1)
-
         is_held_out = self.train._validates
-        if is_held_out is None and self.train._groups is not None:
+        if is_held_out is None:
+            relations = self.train._relations
             try:
-                is_held_out = hold_out_groups(self.train._groups, self.train.labels, share)
+                is_held_out = relations.hold_out(self.train.labels, share)
             except ValueError as error:
                 raise DataUnavailableError(str(error)) from None
             if self.train.targets is None:
-                is_held_out = with_every_class(is_held_out, self.train._groups, self.train.labels)
-        if is_held_out is None:
-            is_held_out = stratified_holdout(self.train.labels, held_out)
+                is_held_out = relations.with_every_class(is_held_out, self.train.labels)
         samples = replace(self.train, _validates=None)
         train = samples.at(np.flatnonzero(~is_held_out))
         validation = samples.at(np.flatnonzero(is_held_out))
@@ -298,14 +306,20 @@ class Dataset:
                 f"data.scale=center: the images of {self.name} differ in size, so they have no "
                 "mean image; set data.image_size=32, for example"
             )
-        pixel_sums = np.zeros(shapes.pop(), np.int64)
+        pixel_sums = np.zeros(shapes.pop(), np.float64)  # This is exact for sums of bytes.
+        sum_type = np.uint32 if self.train.has_images else np.float64
         num_images = len(self.train._without_validation())
         images_per_chunk = max(1, _CHUNK_BYTES // pixel_sums.size)
         chunk_starts = range(images_per_chunk, num_images, images_per_chunk)
         for indices in np.split(np.arange(num_images), chunk_starts):
             for _, images in self.train.groups(indices):
-                pixel_sums += images.sum(axis=0, dtype=np.uint32)
-        return replace(self, _mean_image=(pixel_sums / num_images).astype(np.float32))
+                pixel_sums += images.sum(axis=0, dtype=sum_type)
+        mean_image = (pixel_sums / num_images).astype(np.float32)
+        if self.train.has_images:
+            return replace(self, _mean_image=mean_image)
+        black, white = self.black_white  # Float images get the same spread as bytes.
+        half_range = np.full_like(mean_image, (white - black) / 2)
+        return self._with_splits(scale=Scale(mean_image, half_range))
 
     def _with_splits(self, **fields: Any) -> Dataset:
         """Return a copy in which both splits have the given field values."""
@@ -323,7 +337,11 @@ class Dataset:
         return replace(self, train=converted(self.train), test=converted(self.test))
 
     def _as_pixels(self) -> Dataset:
-        """Return a dataset whose standardized float images are converted back to pixels."""
+        """Return a dataset whose float images are converted to pixels."""
+        if float_images.are_unrounded(self.preprocessing):  # Their range is known.
+            black, white = self.black_white
+            convert = partial(float_images.to_pixels, black=[black], white=[white])
+            return self._map_inputs(convert)._with_splits(scale=None)
         arrays = {id(array): array for split in (self.train, self.test) for array in split.images}
         # `bounds` has the values that become black and white.
         bounds: Any = float_images.channel_range(list(arrays.values()))

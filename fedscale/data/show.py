@@ -178,8 +178,10 @@ class PartitionSummary:
 
     def _sample_group_lines(self) -> list[str]:
         """Count the groups of samples, or ask for them if the test set was drawn without any."""
-        train = self.dataset.train._groups
-        test = self.dataset.test._groups
+        if self.dataset.train._is_series:
+            return ["the rows form a series, whose held-out sets are periods of time"]
+        train = self.dataset.train._relations.groups
+        test = self.dataset.test._relations.groups
         if train is not None and test is not None:
             _, sizes = np.unique(np.concatenate([train, test]), return_counts=True)
             return [

@@ -12,7 +12,7 @@ from sklearn.preprocessing import StandardScaler
 
 import fedscale as fs
 from fedscale.data.partition.client_splits import partition_clients
-from fedscale.data.partition.folds import assign_folds
+from fedscale.data.partition.fold_assignment import assign_folds
 from fedscale.engine.problems import problem_key
 
 pytestmark = pytest.mark.usefixtures("cache")
@@ -125,7 +125,7 @@ def test_built_in_images_have_folds():
     ("keys", "cause"),
     [
         ({"folds": 5, "group_by": "patient"}, r"more folds than groups \(4\)"),
-        ({"folds": 91}, r"more folds than samples \(90\)"),
+        ({"folds": 91, "group_by": "none"}, r"more folds than samples \(90\)"),
         ({"group_by": "person"}, "no column matches 'person'"),
         ({"folds": 1}, "at least 2"),
         ({"fold": 3}, "from 0 to 2"),

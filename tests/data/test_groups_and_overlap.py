@@ -86,11 +86,14 @@ def test_groups_come_from_arrays_indexes_and_clients():
 def test_ids_and_groups_in_two_splits_are_reported():
     rows = table(np.random.default_rng(0), 100).assign(patient_id=np.arange(100) % 20)
     grouped = {"data.group_by": "patient_id"}
-    [warning] = warnings(rows, {})
-    assert "20 of 20 test samples" in warning and "data.group_by=patient_id" in warning
+    assert not warnings(rows, {})
+    [warning] = warnings((rows[:80], rows[80:]), {})
+    assert "20 of 20 test samples have the patient_id" in warning
     assert _caveats(pd.DataFrame({"run_id": ["a"], "warnings": [warning]}))
     visits = rows.assign(visit_id=np.arange(100) // 2)
-    assert "have the patient_id" in warnings(visits, {"data.group_by": "visit_id"})[0]
+    assert "have the patient_id" in warnings(visits, {"data.group_by": "none"})[0]
+    visits["patient_id"] = np.arange(100) // 4
+    assert not warnings(visits, {"data.group_by": "visit_id"})
     assert not warnings(rows, {"data.exclude_columns": "patient_id"})
     assert "share their group with training" in warnings((rows[:90], rows[90:]), grouped)[0]
     for values, cause in [(rows.patient_id.shift(), "1 rows have no value"), (7, "one group")]:
@@ -111,12 +114,13 @@ def test_a_planted_overlap_names_its_pair(first, second, count):
         assert f" {count} of 200 {second} samples are among the {first} samples" in warning
 
 
-def test_oversampled_rows_that_clients_hold_out_are_reported():
+def test_oversampled_rows_that_clients_hold_out_at_random_are_reported():
     rows = table(np.random.default_rng(0), 100)
     data = pd.concat([rows[:80]] * 2), rows[80:]
-    assert not warnings(data, {})
-    assert "early-stopping samples are among the training" in warnings(data, STOPPING)[0]
-    assert "test samples are among the training" in warnings(data, {"data.local_test": 0.2})[0]
+    for keys, name in [(STOPPING, "early-stopping"), ({"data.local_test": 0.2}, "test")]:
+        assert not warnings(data, keys)
+        [warning] = warnings(data, keys | {"data.group_by": "none"})
+        assert f"{name} samples are among the training" in warning
 
 
 @pytest.mark.slow

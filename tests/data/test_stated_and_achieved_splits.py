@@ -28,7 +28,7 @@ def configure(data, **keys):
 
 def summary(data, **keys):
     data = configure(data, **keys)
-    return "\n".join([*PartitionSummary.of(data, 0).lines(), *data.dataset_metadata.warnings])
+    return "\n".join([*PartitionSummary.of(data, 0).lines(), *data.dataset_metadata.notes])
 
 
 def write_images(folder, names):
@@ -63,7 +63,7 @@ def test_a_named_column_divides_every_form_of_data(form, tmp_path):
         "clients": {"a": rows[:30], "b": rows[30:]},
     }.get(form, str(folder))
     keys = {"layout": "images/*"} if form == "layout" else {}
-    assert "set data.split_column=fold" in summary(data, **keys)
+    assert "the splits come from column fold" in summary(data, **keys)
     for mark, more in [("Test ", {}), ("val", {"use_validation": True, "validation": 0.2})]:
         dataset = configure(data, split_column="Fold", **keys, **more).load()
         assert list(first_values(dataset.test)) == list(np.flatnonzero(mark == MARKS))
@@ -83,7 +83,7 @@ def test_a_split_column_that_cannot_apply_is_refused():
         with pytest.raises(fs.ConfigError, match=cause):
             configure(data, split_column="fold")
     assert configure(rows.assign(split=MARKS), split_column="split").dataset_metadata.test == 12
-    assert "names splits" not in summary(rows.assign(fold=["train", "bus", "car"] * 20))
+    assert "the splits come" not in summary(rows.assign(fold=["train", "bus", "car"] * 20))
 
 
 def test_image_folders_state_their_groups(tmp_path):
@@ -128,7 +128,7 @@ def test_a_repaired_split_has_every_class_and_another_hash(tmp_path):
         final, trial = (configure(path, group_by="patient", validation=v) for v in (0, 0.2))
         assert final.load().test.labels.any() and trial.load().test.labels.any()
         test_was_right = labels[hold_out_groups(PATIENT, labels, 0.2)].any()
-        assert (final.sha256 == configure(path).sha256) == test_was_right
+        assert (final.sha256 == configure(path, group_by="none").sha256) == test_was_right
         train = final.load().train
         was_right = train.labels[hold_out_groups(train._groups, train.labels, 0.2)].any()
         assert bool(trial.split_sha256) != was_right
@@ -159,16 +159,16 @@ def test_tables_mark_a_test_set_with_one_class():
     assert "The test set has a single class" in fs.compare("results").to_markdown()
 
 
-def test_a_feature_that_acts_as_an_id_is_reported_whatever_its_name():
+def test_a_feature_that_acts_as_an_id_forms_groups_whatever_its_name():
     rng = np.random.default_rng(0)
     effect = rng.normal(size=40)[PATIENT]
     noise = rng.normal(size=600) / 5
     for labels in (effect + noise, effect > 0):
         for values in (PATIENT, [f"p{number}" for number in PATIENT]):
-            assert "same value of who" in summary(table(labels, who=values))
-    assert "same value" not in summary(table(effect > 0, who=PATIENT), keep_columns="who")
+            assert "rows with the same who" in summary(table(labels, who=values))
+    assert "rows with the same" not in summary(table(effect > 0, who=PATIENT), keep_columns="who")
     for labels in (PATIENT + noise, PATIENT > 20, noise):
-        assert "same value" not in summary(table(labels, age=PATIENT))
+        assert "rows with the same" not in summary(table(labels, age=PATIENT))
 
 
 def test_one_hot_features_beyond_the_memory_are_refused(monkeypatch):

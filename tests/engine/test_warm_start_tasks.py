@@ -111,8 +111,8 @@ def test_each_fold_starts_from_the_same_fold():
 
 def test_a_readers_warning_keeps_its_kind_up_to_the_table():
     rows = cohort(0, 2)
-    rows.assign(outcome=2.5 * rows["label"]).to_csv("leak.csv", index=False)
-    run = fs.run(fs.preset("fedavg", **KEYS | {"data.name": "leak.csv"}), results="results")
+    np.savez("leak.npz", x=rows.select_dtypes("number").to_numpy(float), y=rows["label"])
+    run = fs.run(fs.preset("fedavg", **KEYS | {"data.name": "leak.npz"}), results="results")
     assert run.summary["warning_kinds"] == "label_leak"
     assert "One feature determines the label" in fs.compare("results").to_markdown()
     [warning] = pickle.loads(pickle.dumps(run.config.data.dataset_metadata.warnings))

@@ -24,6 +24,9 @@ GROUP_HASHES = "<group hashes>"
 """The groups once more, as hashes of their values, which can be compared between datasets."""
 FOLDS = "<folds>"
 """The folds that `data.split_column` has stated."""
+RELATED = "<related>"
+DATES = "<dates>"
+"""The groups that were found in the data, or in their place the ordered dates of a series."""
 TOLERATED_SHARE = 0.01
 """Up to this share of a split, matches that chance explains are not reported."""
 _DEVIATIONS = 4
@@ -42,14 +45,14 @@ class Overlap(NamedTuple):
 def split_warnings(splits: Mapping[str, np.ndarray], names: Sequence[str]) -> Iterator[str]:
     """Compare each split with those before it; a split is an array (samples, identities)."""
     for column, name in enumerate(names):
-        if name in (GROUP_HASHES, FOLDS):
+        if name in (GROUP_HASHES, FOLDS, RELATED, DATES):
             continue
         values = {split: np.sort(rows[:, column]) for split, rows in splits.items() if len(rows)}
         for first, second in combinations(values, 2):
             matches = len(_shared(values[second], values[first]))
             if matches and (name == GROUPS or _is_notable(matches, values[first], values[second])):
                 subject = f"{matches:,} of {len(values[second]):,} {second} samples"
-                text = _warning(subject, name, first, second, has_groups=GROUPS in names)
+                text = _warning(subject, name, first, second)
                 yield tagged(TEST_OVERLAP if second == "test" else VALIDATION_OVERLAP, text)
 
 
@@ -60,17 +63,13 @@ def _is_notable(matches: int, reference: np.ndarray, values: np.ndarray) -> bool
     return overlap([reference], values).exceeds_chance
 
 
-def _warning(subject: str, name: str, first: str, second: str, has_groups: bool) -> str:
+def _warning(subject: str, name: str, first: str, second: str) -> str:
     effect = f"which may inflate {second} scores"
     if name == INPUTS:
         return f"{subject} are among the {first} samples too, {effect}"
     if name == GROUPS:
         return f"{subject} share their group with {first} samples, {effect}"
-    settings = "data.keep_columns or data.exclude_columns"
-    remedy = f"set data.group_by={name} if such rows belong together, and otherwise {settings}"
-    if has_groups:
-        remedy = f"if data.group_by has the right column, name {name} in {settings}"
-    return f"{subject} have the {name} of a {first} sample, {effect}; {remedy}"
+    return f"{subject} have the {name} of a {first} sample, {effect}"
 
 
 def overlap(

@@ -20,24 +20,30 @@ from typing import Any
 
 import numpy as np
 
-from fedscale.data.checks.overlap import FOLDS, GROUP_HASHES, GROUPS
+from fedscale.data.checks.overlap import DATES, FOLDS, GROUP_HASHES, GROUPS, INPUTS, RELATED
 from fedscale.data.custom import labels
 from fedscale.data.custom.identities import (
     find_groups,
     group_hashes,
-    repeating_identities,
+    input_hashes,
+    repeating_ids,
     similar_groups,
     without_inputs,
 )
 from fedscale.data.custom.images.decoding import Decoder
+from fedscale.data.custom.images.float_images import UNROUNDED
 from fedscale.data.custom.joining import join_images
 from fedscale.data.custom.masks.mask_encoding import UNSTATED, MaskEncoding
 from fedscale.data.custom.masks.masks import are_masks, encode_masks, match_images
 from fedscale.data.custom.metadata import DEFAULT_OPTIONS, ReadOptions, UserData
 from fedscale.data.custom.packing import InputArrays, common_layout
+from fedscale.data.custom.related_samples import Finding, find_relations
+from fedscale.data.custom.site_checks import refuse_splits_as_clients
 from fedscale.data.custom.summary import build_dataset
 from fedscale.data.custom.table import (
+    NO_GROUPS,
     SPLIT_NAMES,
+    SPLIT_REVISION,
     BadDataError,
     EncodedImages,
     RawSplit,
@@ -45,11 +51,9 @@ from fedscale.data.custom.table import (
     name_key,
 )
 from fedscale.data.custom.tables.chosen_columns import require_columns
-from fedscale.data.custom.tables.fold_column import unstated_fold_warnings
-from fedscale.data.custom.tables.frame import Frame, check_text_sizes, format_ignored, is_prose
+from fedscale.data.custom.tables.examination import examine
+from fedscale.data.custom.tables.frame import Frame, format_ignored, is_prose
 from fedscale.data.custom.tables.parsing import FileFormat
-from fedscale.data.custom.tables.split_column import unstated_split_warnings
-from fedscale.data.custom.tables.unstated_groups import unstated_group_warnings
 from fedscale.data.custom.test_set import choose_test_set, clients_of, training_clients
 from fedscale.data.custom.text import conversations, next_character
 from fedscale.data.custom.text.texts import Texts
@@ -60,7 +64,9 @@ from fedscale.data.custom.values import (
     feature_samples,
     pad_to_longest,
     read_array,
+    read_arrays,
 )
+from fedscale.data.partition.relations import Relations
 
 StoreSamples = Callable[[Any], Any]
 """Stores an array, `Texts` or the output of a `Decoder`, and returns the stored samples."""
@@ -99,63 +105,61 @@ def convert_splits(
     """
     given_splits = existing_splits(train, test, _validation)
     splits, groups = choose_inputs(given_splits, _options)
-    train = splits[0].with_notes(
-        *unstated_split_warnings(splits[0]),
-        *unstated_fold_warnings(splits[0], is_divided=test is None),
-    )
     test = splits[1] if test else None
-    for split in splits:
-        if isinstance(split.items, Frame):
-            check_text_sizes(split.items.columns, text)  # It rejects texts that are too long.
 
     # Encode the labels. Each sample gets a class index. Regression targets, multi-label indicators
     # and masks are also kept, as `targets`.
-    has_masks = are_masks(train.labels)
-    if has_masks:
+    if are_masks(train.labels):
         encoded_labels = _encode_masks(splits, side, encoding)
     else:
-        encoded_labels = _encode_labels(splits, regression=amounts)
+        encoded_labels = _encode_labels(splits, amounts, exact=False)
+
+    # Find the columns that are no features. A table's features are encoded only after the test set
+    # is known, but other samples are converted now, to find their copies.
+    original_clients = labels.encode_clients(train.clients, None if test is None else test.clients)
+    size = len(train.labels)
+    owners = None if original_clients is None else original_clients[:size]
+    is_drawn = test is None and train._fold_numbers is None
+    finds_relations = _options.group_by != NO_GROUPS and not train.built_in
+    table = examine(splits[0], encoded_labels, owners, text, is_drawn and finds_relations)
+    train = table.train
+    splits = [train, *splits[1:]]
+
+    def convert(training: np.ndarray) -> tuple[Samples, labels.EncodedLabels]:
+        samples = _convert_inputs(splits, encoded_labels, training, text, _options)
+        matched = _match_masks(encoded_labels, samples, side)
+        return _decode_and_store(samples, store=keep, side=side), matched
+
+    copies = table.copies
+    if not table.has_features:
+        samples, encoded_labels = convert(np.arange(len(encoded_labels.numbers)) < size)
+        copies = input_hashes(samples, train.built_in, len(splits[-1].labels))
+    found = Finding(Relations(groups))
+    if finds_relations:
+        found = find_relations(table, copies, groups, owners, is_drawn)
 
     # Choose the test set. It may take all samples of a client, so the clients that train are
     # renumbered. Both arrays have each sample's client index, or are None without client IDs.
-    original_clients = labels.encode_clients(train.clients, None if test is None else test.clients)
-    is_test, split_revision = choose_test_set(
-        train, test, encoded_labels, original_clients, groups, _options.folds
+    is_test, revision = choose_test_set(
+        train, test, encoded_labels, original_clients, found.relations, _options.folds
     )
     clients = None if original_clients is None else training_clients(original_clients, is_test)
     if _validation and clients is not None:
         clients[-len(_validation.labels) :] = clients_of(train, _validation)
+    if table.has_features:
+        samples, encoded_labels = convert(~is_test)
+        if test or train.built_in:
+            copies = input_hashes(samples, train.built_in, len(splits[-1].labels))
 
-    # Convert the inputs. A table's encoders are fitted only to the training rows.
-    if _are_windows(splits, encoded_labels):
-        samples = _join_windows(splits)
-    else:
-        samples = convert_samples(train, test, ~is_test, text, _validation)
-    if _options.keep_columns and not samples.names:
-        raise BadDataError(
-            f"data.keep_columns={_options.keep_columns}: the inputs are texts, which cannot be "
-            "combined with features; remove the setting"
-        )
-    if not isinstance(samples.items, Texts):  # Only texts can be trained on without labels.
-        _require_labels(splits)
-    if encoded_labels.targets is not None and has_masks and isinstance(samples.items, np.ndarray):
-        # `match_images` checks that the masks have the images' size, and resizes them to `side`.
-        encoded_labels = replace(
-            encoded_labels, targets=match_images(encoded_labels.targets, samples.items, side)
-        )
-    is_split_at_random = test is None and groups is None and train._fold_numbers is None
-    if samples.names and is_split_at_random and not train.built_in:
-        warnings = unstated_group_warnings(samples, encoded_labels, train.items._kept)
-        train = train.with_notes(*warnings)
-    samples = _decode_and_store(samples, store=keep, side=side)
-
-    identities = repeating_identities(splits, samples, _options.group_by)
-    if train._fold_numbers is not None:
-        identities[FOLDS] = train._fold_numbers
-    if groups is not None:
-        identities[GROUPS] = groups
-    if groups is not None and (grouping := _options._grouping):
-        identities[GROUP_HASHES] = group_hashes(given_splits, grouping, groups)
+    # The identities serve to draw further splits, and to check those that the data has stated.
+    is_settled = is_drawn and finds_relations and groups is None
+    identities = dict(found.divided) if is_settled else repeating_ids(splits, samples)
+    if copies is not None:
+        identities = {INPUTS: copies.view(np.int64), **identities}
+    identities |= _relation_identities(found, len(is_test))
+    identities |= _stated_identities(given_splits, groups, _options)
+    left_out = train.items.left_out_note() if isinstance(train.items, Frame) else ""
+    samples = replace(samples, notes=(*samples.notes, left_out, found.note))
     data = build_dataset(
         train,
         test,
@@ -167,20 +171,89 @@ def convert_splits(
         validation=_validation,
         identities=identities,
     )
-    data = replace(data, revision=max(data.revision, split_revision))
-    if _options.folds:
-        data = _for_folds(data, train, samples, _options.folds)
-    corrected = samples.corrected or encoded_labels.corrected or train.corrected
-    return data, corrected
+    if not _options.client:
+        refuse_splits_as_clients(train, data.client_names)
+    data = _for_later_splits(data, splits, samples, _options.folds)
+    if left_out or (found.is_inferred and is_drawn) or (_validation and data._is_split_by_runs):
+        revision = SPLIT_REVISION
+    data = replace(data, revision=max(data.revision, revision))
+    return data, samples.corrected or encoded_labels.corrected or train.corrected
 
 
-def _for_folds(data: UserData, train: RawSplit, samples: Samples, folds: int) -> UserData:
-    """Leave imputation and scaling to each fold, whose test rows must not influence them."""
+def _convert_inputs(
+    splits: Sequence[RawSplit],
+    encoded: labels.EncodedLabels,
+    training: np.ndarray,
+    text: str,
+    options: ReadOptions,
+) -> Samples:
+    """Convert and check the inputs. A table's encoders are fitted to the `training` rows."""
+    train, test, validation = (*splits, None, None)[:3]
+    assert train is not None
+    if _are_windows(splits, encoded):
+        samples = _join_windows(splits)
+    else:
+        samples = convert_samples(train, test, training, text, validation)
+    if options.keep_columns and not samples.names:
+        raise BadDataError(
+            f"data.keep_columns={options.keep_columns}: the inputs are texts, which cannot be "
+            "combined with features; remove the setting"
+        )
+    if not isinstance(samples.items, Texts):  # Only texts can be trained on without labels.
+        _require_labels(splits)
+    is_at_random = test is None and train._fold_numbers is None and not options.group_by
+    if is_at_random and "text" in samples.preprocessing:
+        next_character.refuse_random_split(samples.items, train.labels)
+    return samples
+
+
+def _match_masks(
+    encoded: labels.EncodedLabels, samples: Samples, side: int
+) -> labels.EncodedLabels:
+    """Check that the masks have the size of the images, and resize them to `side`."""
+    if encoded.labels_are != "masks" or not isinstance(samples.items, np.ndarray):
+        return encoded
+    assert encoded.targets is not None
+    return replace(encoded, targets=match_images(encoded.targets, samples.items, side))
+
+
+def _relation_identities(found: Finding, total: int) -> dict[str, np.ndarray]:
+    """Return the groups that were found, with a group of its own for each held-out sample."""
+    groups = found.relations.groups
+    if groups is None or not found.is_inferred:
+        return {}
+    held_out = groups.max() + 1 + np.arange(total - len(groups))
+    return {DATES if found.relations.is_series else RELATED: np.concatenate([groups, held_out])}
+
+
+def _stated_identities(
+    splits: Sequence[RawSplit], groups: np.ndarray | None, options: ReadOptions
+) -> dict[str, np.ndarray]:
+    """Return the folds and the groups that the settings state."""
+    identities = {}
+    if (folds := splits[0]._fold_numbers) is not None:
+        identities[FOLDS] = folds
+    if groups is not None:
+        identities[GROUPS] = groups
+    if groups is not None and options._grouping:
+        identities[GROUP_HASHES] = group_hashes(splits, options._grouping, groups)
+    return identities
+
+
+def _for_later_splits(
+    data: UserData, splits: Sequence[RawSplit], samples: Samples, folds: int
+) -> UserData:
+    """Leave imputation and scaling to the runs that hold out more rows, such as a fold."""
     metadata = data.metadata
-    # Even the choice whether to standardize would depend on the test rows.
-    metadata = replace(metadata, test=metadata.train // folds, in_scale=metadata.dtype != "float32")
-    names = [column["name"] for column in samples.preprocessing.get("columns", ())]
-    is_missing = train.items._missing_cells(names) if names else None
+    if folds:  # Even the choice whether to standardize would depend on the test rows.
+        has_features = metadata.dtype == "float32" and UNROUNDED not in samples.preprocessing
+        in_scale = metadata.in_scale and not has_features
+        metadata = replace(metadata, test=metadata.train // folds, in_scale=in_scale)
+    is_missing = None
+    if names := [column["name"] for column in samples.preprocessing.get("columns", ())]:
+        frame = join_tables(splits)
+        metadata = replace(metadata, _is_imputed=frame.has_missing_numbers(names))
+        is_missing = frame._missing_cells(names) if folds or metadata._is_imputed else None
     return replace(data, metadata=metadata, _is_missing=is_missing)
 
 
@@ -232,7 +305,9 @@ def _encode_masks(
         raise
 
 
-def _encode_labels(splits: Sequence[RawSplit], regression: bool) -> labels.EncodedLabels:
+def _encode_labels(
+    splits: Sequence[RawSplit], regression: bool, exact: bool
+) -> labels.EncodedLabels:
     """Encode the labels so that a class name has the same index in all splits."""
     train, *others = splits
     if any(split.lacks for split in splits):
@@ -250,7 +325,9 @@ def _encode_labels(splits: Sequence[RawSplit], regression: bool) -> labels.Encod
             held_out[position] = labels.renumber(split.labels, new_indices, len(names))
             notes.append(note)
     test, validation = held_out
-    encoded = labels.encode_labels(train.labels, test, names, regression, validation)
+    encoded = labels.encode_labels(
+        train.labels, test, names, regression, validation, exact=exact, column=train.label
+    )
     return replace(encoded, notes=(*notes, *encoded.notes))
 
 
@@ -343,9 +420,7 @@ def _convert_table(train: RawSplit, frame: Frame, training: np.ndarray, text: st
     if text_column := frame.text(text):  # It is "" for tabular data.
         strings = frame.columns[text_column].to_pylist()
         texts = _texts(strings, text_column, frame.columns.column_names)
-        # This adds a warning if the rows are overlapping windows for next-character prediction.
-        notes = texts.notes + next_character.overlap_warning(texts.items, train.labels)
-        return replace(texts, notes=notes, preprocessing={**table_settings, "text": text_column})
+        return replace(texts, preprocessing={**table_settings, "text": text_column})
 
     prose_columns = [
         name for name in frame.columns.column_names if is_prose(name, frame.columns[name])
@@ -442,7 +517,7 @@ def _join_arrays(splits: Sequence[RawSplit]) -> Samples:
         return read_array(np.concatenate(arrays), tokens)
 
     # Otherwise, each split is converted alone, and the results must have the same format.
-    converted = [read_array(array, tokens) for array in arrays]
+    converted = read_arrays(arrays, tokens)
     train = converted[0]
     for name, samples in zip(SPLIT_NAMES, converted, strict=False):
         if not _have_same_format(train.items, samples.items):

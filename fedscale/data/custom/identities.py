@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedscale.data.checks.overlap import INPUTS, TOLERATED_SHARE
+from fedscale.data.checks.overlap import TOLERATED_SHARE
+from fedscale.data.checks.repeats import equal_pairs, example_rows, exceed_chance
 from fedscale.data.checks.sample_hashes import byte_hashes
 from fedscale.data.custom.labels import similar_names
 from fedscale.data.custom.mapped import stored_channels
 from fedscale.data.custom.table import BadDataError, RawSplit, name_key
 from fedscale.data.custom.tables.chosen_columns import (
-    match_columns,
     require_columns,
     without_columns,
 )
@@ -92,32 +92,47 @@ def _group_columns(train: RawSplit, group_by: str) -> list[str]:
 
 
 def without_inputs(split: RawSplit, names: Sequence[str]) -> RawSplit:
-    """Return the split without these input columns."""
+    """Return the split without these columns."""
+    if split._other_columns is not None:
+        split = replace(split, _other_columns=without_columns(split._other_columns, names))
     if not isinstance(split.items, Frame):
         return split
     table = without_columns(split.items.columns, names)
     return replace(split, items=replace(split.items, columns=table))
 
 
-def repeating_identities(
-    splits: Sequence[RawSplit], samples: Samples, group_by: str
-) -> dict[str, np.ndarray]:
-    """Return the hashes of the inputs and the codes of each ignored ID, if some are equal."""
-    train = splits[0]
-    identities = {}
+def input_hashes(samples: Samples, is_built_in: bool, test_size: int) -> np.ndarray | None:
+    """Return a hash of each sample's inputs if some samples are copies of others, or else None."""
     items = stored_channels(samples.items)
     if isinstance(items, Texts):
-        identities[INPUTS] = np.fromiter(map(hash, items), np.int64, len(items))
+        hashes = np.fromiter(map(hash, items), np.int64, len(items))
     elif items.nbytes <= MAX_SEARCHED_BYTES:
-        identities[INPUTS] = byte_hashes(items).view(np.int64)
-    if not (train.built_in or train._has_path_columns):
-        stated, _ = match_columns(group_by, value_columns(train))
-        for name in _ignored_ids(train, samples):
-            if name not in stated:
-                identities[name], _ = _encode(splits, name)
-    # Users cannot remove the few duplicates of a built-in dataset.
-    tolerated = TOLERATED_SHARE * len(splits[-1].labels) if train.built_in else 0
-    return {name: codes for name, codes in identities.items() if _repeats(codes) > tolerated}
+        hashes = byte_hashes(items).view(np.int64)
+    else:
+        return None
+    if is_built_in:  # Users cannot remove the few duplicates of a built-in dataset.
+        return hashes if _repeats(hashes) > TOLERATED_SHARE * test_size else None
+    pairs = equal_pairs(hashes)
+    if pairs and not isinstance(items, Texts) and len(items.shape) == 2:
+        examples = items[np.sort(example_rows(*items.shape))]
+        return hashes if exceed_chance(pairs, len(hashes), examples) else None
+    return hashes if pairs else None
+
+
+def repeating_ids(splits: Sequence[RawSplit], samples: Samples) -> dict[str, np.ndarray]:
+    """Return the codes of each ID that is not an input, if some are equal."""
+    train = splits[0]
+    if train.built_in or train._has_path_columns:
+        return {}
+    settings = samples.preprocessing
+    inputs = {encoder["name"] for encoder in settings.get("columns", ())}
+    inputs |= {settings.get("text"), *settings.get("parts", ())}
+    ids = {
+        name: _encode(splits, name)[0]
+        for name, column in value_columns(train).items()
+        if name not in inputs and looks_like_id(name, column)
+    }
+    return {name: codes for name, codes in ids.items() if _repeats(codes)}
 
 
 def _repeats(codes: np.ndarray) -> int:
@@ -125,16 +140,12 @@ def _repeats(codes: np.ndarray) -> int:
     return int(np.count_nonzero(ordered[1:] == ordered[:-1]))
 
 
-def _ignored_ids(train: RawSplit, samples: Samples) -> Iterator[str]:
-    settings = samples.preprocessing
-    inputs = {encoder["name"] for encoder in settings.get("columns", ())}
-    inputs |= {settings.get("text"), *settings.get("parts", ())}
-    for name, column in value_columns(train).items():
-        if not name or name in inputs:
-            continue
-        has_codes = is_string(column) and not is_prose(name, column)
-        if is_id(name) or (has_codes and has_high_cardinality(column)):
-            yield name
+def looks_like_id(name: str, column: pa.ChunkedArray) -> bool:
+    """Return whether a column has the name of an ID, or too many codes for categories."""
+    if not name:
+        return False
+    has_codes = is_string(column) and not is_prose(name, column)
+    return is_id(name) or (has_codes and has_high_cardinality(column))
 
 
 def value_columns(split: RawSplit) -> dict[str, pa.ChunkedArray]:
@@ -153,21 +164,23 @@ def value_columns(split: RawSplit) -> dict[str, pa.ChunkedArray]:
 
 
 def _encode(splits: Sequence[RawSplit], name: str) -> tuple[np.ndarray, np.ndarray]:
-    """Number a column's values by first appearance; also return a mask of the missing ones.
-
-    Each missing value gets a number of its own.
-    """
+    """Number a column's values by first appearance; also return a mask of the missing ones."""
     import pyarrow as pa
-    import pyarrow.compute as pc
 
     parts = [_values(split, name, is_client=name == splits[0].client) for split in splits]
     if len({part.type for part in parts}) > 1 or not pa.types.is_integer(parts[0].type):
         parts = [as_strings(part) for part in parts]
-    values = pa.concat_arrays([chunk for part in parts for chunk in part.chunks])
-    codes = pc.dictionary_encode(values).indices.fill_null(-1).to_numpy().astype(np.int64)
-    is_missing = codes < 0
+    values = pa.chunked_array([chunk for part in parts for chunk in part.chunks])
+    return encode_column(values), values.is_null().to_numpy()
+
+
+def encode_column(column: pa.ChunkedArray) -> np.ndarray:
+    """Number a column's values by first appearance. Each missing value gets its own number."""
+    encoded = column.combine_chunks().dictionary_encode()
+    codes: np.ndarray = encoded.indices.fill_null(-1).to_numpy().astype(np.int64)
+    is_missing = column.is_null(nan_is_null=True).to_numpy()
     codes[is_missing] = len(codes) + np.flatnonzero(is_missing)
-    return codes, is_missing
+    return codes
 
 
 def _values(split: RawSplit, name: str, is_client: bool) -> pa.ChunkedArray:

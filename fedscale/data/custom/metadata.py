@@ -15,14 +15,16 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from fedscale.data.catalogue import Dataset, Domain, Split
-from fedscale.data.checks.overlap import GROUPS
+from fedscale.data.checks.overlap import DATES, GROUPS, RELATED
 from fedscale.data.custom.folders.layout import GROUP, has_field
 from fedscale.data.custom.images.float_images import channel_axis
 from fedscale.data.custom.masks.mask_encoding import MaskEncoding
+from fedscale.data.custom.table import NO_GROUPS
 from fedscale.data.custom.text.texts import TEXT, Texts
 from fedscale.data.custom.values import UINT8_RANGE, Concatenation
 from fedscale.data.partition.client_names import NameIndex
 from fedscale.data.partition.partitioning import balanced_subset
+from fedscale.data.partition.refitting import with_training_categories
 from fedscale.store.warning_kinds import kind_of, tagged
 
 HUB_PREFIX, ARRAYS_PREFIX = "hf:", "arrays:"
@@ -43,8 +45,8 @@ class ReadOptions(NamedTuple):
         client: the column or folder level of the client IDs; empty to detect it.
         layout: the pattern of a folder's paths; empty to detect it.
         validation: whether the run needs the samples of the validation set.
-        use_validation, group_by, keep_columns, exclude_columns, split_column: the data settings of
-            these names.
+        use_validation, group_by, keep_columns, exclude_columns, split_column, exact_labels: the
+            data settings of these names.
         folds: the number of folds. With folds, all samples form the training split, which each run
             divides when it loads the data.
     """
@@ -69,6 +71,8 @@ class ReadOptions(NamedTuple):
     @property
     def _grouping(self) -> str:
         """The columns that define the groups. A layout's {group} field acts as a column."""
+        if self.group_by == NO_GROUPS:
+            return ""
         return self.group_by or ("group" if has_field(self.layout, GROUP) else "")
 
     @property
@@ -116,6 +120,7 @@ class DatasetMetadata:
         _has_validation_files: whether the data has a validation set that the user has asked for.
         _validation: the number of samples that were read from that set. They come last.
         _identity_names: what each column of `UserData._identities` stands for.
+        _is_imputed: whether means have replaced some of a table's cells.
     """
 
     sha256: str
@@ -141,6 +146,12 @@ class DatasetMetadata:
     _has_validation_files: bool = False
     _validation: int = 0
     _identity_names: tuple[str, ...] = ()
+    _is_imputed: bool = False
+
+    @property
+    def _has_relations(self) -> bool:
+        """Whether related samples were found, other than those of stated groups."""
+        return RELATED in self._identity_names or DATES in self._identity_names
 
     @property
     def _hashes(self) -> tuple[str, ...]:
@@ -211,7 +222,7 @@ class UserData:
         revision: the number that marks the dataset's hash, as in `RawSplit`.
         client_names: for each client index, the name that the client has in the user's data.
         _identities: (N, K) the values that the overlap check compares, or None.
-        _is_missing: (columns, N) the empty cells of a table that is read for folds, or None.
+        _is_missing: (columns, N) the empty cells of a table that has some or is read for folds.
     """
 
     metadata: DatasetMetadata
@@ -225,12 +236,25 @@ class UserData:
     _identities: np.ndarray | None = None
     _is_missing: np.ndarray | None = None
 
+    def _identity(self, *wanted: str) -> np.ndarray | None:
+        """Return the values of the first of the `wanted` identities that the data has."""
+        names = self.metadata._identity_names
+        found = [names.index(name) for name in wanted if name in names]
+        return self._identities[:, found[0]] if found and self._identities is not None else None
+
     @property
     def _groups(self) -> np.ndarray | None:
-        names = self.metadata._identity_names
-        if self._identities is None or GROUPS not in names:
-            return None
-        return self._identities[:, names.index(GROUPS)]
+        return self._identity(GROUPS)
+
+    @property
+    def _related(self) -> np.ndarray | None:
+        return self._identity(RELATED, DATES)
+
+    @property
+    def _is_split_by_runs(self) -> bool:
+        """Whether a run's own held-out sets depend on relations, or refit the imputed means."""
+        has_imputed_sites = self.metadata._is_imputed and self.clients is not None
+        return self.metadata._has_relations or has_imputed_sites
 
     def _combined(self) -> Split:
         """Return the training and test samples as one split."""
@@ -244,6 +268,8 @@ class UserData:
             clients=self.clients,
             targets=self.targets,
             _groups=self._groups,
+            _related=self._related,
+            _is_series=DATES in self.metadata._identity_names,
             _identities=self._identities,
         )
 
@@ -267,6 +293,8 @@ class UserData:
             clients=None if self.clients is None else self.clients[rows],
             targets=None if self.targets is None else self.targets[rows],
             _groups=None if self._groups is None else self._groups[rows],
+            _related=None if self._related is None else self._related[rows],
+            _is_series=DATES in self.metadata._identity_names,
             _identities=None if self._identities is None else self._identities[rows],
         )
 
@@ -343,7 +371,7 @@ class UserData:
             data._select(uses.tests), domain.size(train=False, asked=test_size)
         )
         class_names = self.metadata.classes
-        return Dataset(
+        dataset = Dataset(
             name=domain.name,
             domains=(domain.name,),
             classes=(len(class_names),),  # the number of classes of each domain
@@ -358,6 +386,7 @@ class UserData:
             _is_missing=self._is_missing if len(self.metadata.shape) == 1 else None,
             _left_out=len(self.labels) - train_count - validation_count - test_count,
         )
+        return with_training_categories(dataset) if test_clients else dataset
 
 
 def _limit_size(split: Split, size: int) -> Split:

@@ -147,7 +147,7 @@ def _open_hub(path: str, options: ReadOptions) -> Source:
         sha = hashing.hash_text(sha + hashing.hash_splits((validation, None)))
     if train._fold_numbers is not None:
         sha = hashing.hash_text(sha + hashing.hash_arrays(train._fold_numbers))
-    if options.group_by:
+    if options._grouping:
         _, groups = find_groups([train], options.group_by)
         sha = hashing.hash_text(sha + hashing.hash_arrays(groups))
     return Source(time.monotonic() - started, sha, lambda: tables)

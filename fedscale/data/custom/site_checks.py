@@ -7,16 +7,19 @@ code a diagnosis as 0/1 and another as 1/2, or give heights in metres instead of
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Iterator
 from itertools import combinations
-from typing import Any, NamedTuple
 
 import numpy as np
 
-from fedscale.data.custom.folders.split_names import split_words
+from fedscale.data.custom.folders.split_names import (
+    ROLES,
+    names_both_splits,
+    split_words,
+    whole_split,
+)
 from fedscale.data.custom.labels import EncodedLabels
-from fedscale.data.custom.table import RawSplit, join_first
+from fedscale.data.custom.table import BadDataError, RawSplit, join_first
 from fedscale.data.custom.values import Samples
 from fedscale.data.partition import partitioning
 
@@ -32,21 +35,6 @@ _SCALE_RATIO = 50
 """The ratio of two clients' interquartile ranges that suggests different units."""
 _MAX_CODES = 4
 """A numeric column with more values than this at a client is a measurement, not a code."""
-_RECORD_NUMBER = re.compile(
-    r"(patient|subject|record|case|sample|mrn)[\W_]*(no|nr|number)?\.?", re.I
-)
-"""Matches the names of columns that number the records, such as "Patient No." or "mrn"."""
-
-
-class _Findings(NamedTuple):
-    """The result of comparing one column across the sites."""
-
-    is_id: bool
-    """Whether the column numbers the rows or records."""
-    difference: str
-    """How two sites differ in their units or codes, or ""."""
-    distinct: list[frozenset[Any]]
-    """The values that occur at each site."""
 
 
 def dropped_clients_note(owners: np.ndarray, clients: np.ndarray) -> str:
@@ -64,10 +52,26 @@ def dropped_clients_note(owners: np.ndarray, clients: np.ndarray) -> str:
     )
 
 
+def refuse_splits_as_clients(train: RawSplit, names: np.ndarray) -> None:
+    """Raise a BadDataError if clients have the names of splits, so that test rows would train."""
+    # The folder's reader has already checked the names if they come from the files' paths.
+    if train.built_in or len(names) > _MAX_SITES or "{client}" in train.layout:
+        return
+    like_splits = [name for name in map(str, names) if split_words(name)]
+    has_test_set = any(whole_split(name) in ROLES["test"] for name in like_splits)
+    if not (has_test_set or names_both_splits("\n".join(like_splits))):
+        return
+    to_train = f"set data.client={train.client}" if train.client else "rename them"
+    raise BadDataError(
+        f"these clients are named like splits: {join_first(like_splits)}; mark the test samples "
+        f"in a column named split instead, or {to_train} to train on them"
+    )
+
+
 def compare_sites(
     train: RawSplit, samples: Samples, labels: EncodedLabels, clients: np.ndarray, names: np.ndarray
 ) -> Iterator[str]:
-    """Yield warnings about clients' names, label codes and columns.
+    """Yield warnings about clients' label codes and columns.
 
     Args:
         train: the raw training split.
@@ -78,12 +82,6 @@ def compare_sites(
         return
     if not 1 < len(names) <= _MAX_SITES:
         return
-    # `split_words` finds the words in a name that denote a split, such as "test".
-    like_splits = [name for name in map(str, names) if split_words(name)]
-    # `layout` is the pattern of the files' paths. The folder's reader has already checked the
-    # clients' names if they come from these paths.
-    if like_splits and "{client}" not in train.layout:
-        yield f"these clients are named like splits, but are trained on: {join_first(like_splits)}"
     site_rows = _rows_by_site(clients, names)
     if len(site_rows) < 2:
         return
@@ -101,7 +99,7 @@ def compare_sites(
             )
     # Only the samples of a table have feature `names`, and `items` of shape (samples, features).
     if samples.names and isinstance(samples.items, np.ndarray) and samples.items.ndim == 2:
-        yield from _compare_columns(samples, site_rows, train.items._kept)
+        yield from _compare_columns(samples, site_rows)
 
 
 def _rows_by_site(clients: np.ndarray, client_names: np.ndarray) -> dict[str, np.ndarray]:
@@ -141,15 +139,12 @@ def _different_codes(codes_by_site: dict[str, frozenset[str]]) -> str:
     return ""
 
 
-def _compare_columns(
-    samples: Samples, site_rows: dict[str, np.ndarray], kept: tuple[str, ...]
-) -> Iterator[str]:
-    """Yield warnings about a table's columns that identify rows or clients, or differ in coding."""
+def _compare_columns(samples: Samples, site_rows: dict[str, np.ndarray]) -> Iterator[str]:
+    """Yield a warning about a table's columns whose units or codes differ between sites."""
     site_features = {}  # For each site, the features of at most `_MAX_ROWS` of its samples
     for site, rows in site_rows.items():
         stride = math.ceil(len(rows) / _MAX_ROWS)
         site_features[site] = samples.items[rows[::stride]]
-    identifiers = []
     differences = []
     # Each column of the user's table is described by a dict with the fields of `ColumnEncoder`. A
     # numeric column has become one feature, and a categorical column one feature per category.
@@ -157,69 +152,37 @@ def _compare_columns(
     for encoder_fields in samples.preprocessing.get("columns", ()):
         categories = encoder_fields["categories"]
         if categories is None:
-            findings = _compare_numeric(
-                encoder_fields, first_feature, samples, site_rows, site_features
-            )
+            difference = _compare_numeric(first_feature, site_features)
             first_feature += 1
         else:
-            findings = _compare_categorical(categories, first_feature, site_features)
+            difference = _compare_categorical(categories, first_feature, site_features)
             first_feature += len(categories)
-
-        is_constant_per_site = all(len(found) == 1 for found in findings.distinct)
-        differs_at_every_site = len(set(findings.distinct)) == len(site_rows)
-        identifies_sites = is_constant_per_site and differs_at_every_site
-        if (findings.is_id or identifies_sites) and encoder_fields["name"] not in kept:
-            identifiers.append(encoder_fields["name"])
-        elif findings.difference:
-            differences.append(f"{encoder_fields['name']} ({findings.difference})")
-    if identifiers:
-        yield (
-            f"these columns identify rows or clients, but are used as features: "
-            f"{join_first(identifiers)}; list them in data.exclude_columns or data.group_by"
-        )
+        if difference:
+            differences.append(f"{encoder_fields['name']} ({difference})")
     if differences:
         listed = join_first(differences)
         yield f"these columns may have other units or codes at some clients: {listed}"
 
 
-def _compare_numeric(
-    encoder_fields: dict[str, Any],
-    feature_index: int,
-    samples: Samples,
-    site_rows: dict[str, np.ndarray],
-    site_features: dict[str, np.ndarray],
-) -> _Findings:
+def _compare_numeric(feature_index: int, site_features: dict[str, np.ndarray]) -> str:
     """Compare the numeric column at `feature_index`, as a measurement or as a code."""
     values_by_site = {site: features[:, feature_index] for site, features in site_features.items()}
-    # A date column counts the days since its "origin". Consecutive days are not row numbers.
-    is_date = encoder_fields["origin"] is not None
-    # This test reads all of a site's rows, because `site_features` may skip some.
-    counts_rows = not is_date and all(
-        _are_row_numbers(samples.items[rows, feature_index]) for rows in site_rows.values()
-    )
-    distinct = [frozenset(numbers.tolist()) for numbers in values_by_site.values()]
-    is_measurement = max(map(len, distinct)) > _MAX_CODES
-    if is_measurement:
-        is_named_like_id = bool(_RECORD_NUMBER.fullmatch(encoder_fields["name"]))
-        return _Findings(
-            counts_rows or is_named_like_id, _different_units(values_by_site), distinct
-        )
+    if max(len(np.unique(numbers)) for numbers in values_by_site.values()) > _MAX_CODES:
+        return _different_units(values_by_site)
     codes = {site: _integers(numbers) for site, numbers in values_by_site.items()}
-    non_empty_codes = {site: found for site, found in codes.items() if found}
-    return _Findings(counts_rows, _different_codes(non_empty_codes), distinct)
+    return _different_codes({site: found for site, found in codes.items() if found})
 
 
 def _compare_categorical(
     categories: list[str], first_feature: int, site_features: dict[str, np.ndarray]
-) -> _Findings:
+) -> str:
     """Compare the column whose one-hot features begin at the index `first_feature`."""
     present: dict[str, frozenset[str]] = {}
     for site, features in site_features.items():
         one_hot = features[:, first_feature : first_feature + len(categories)]
         occurs = one_hot.any(0)  # one flag per category
         present[site] = frozenset(np.compress(occurs, categories))
-    distinct = list(present.values())
-    return _Findings(is_id=False, difference=_different_codes(present), distinct=distinct)
+    return _different_codes(present)
 
 
 def _integers(values: np.ndarray) -> frozenset[str]:
@@ -228,14 +191,6 @@ def _integers(values: np.ndarray) -> frozenset[str]:
     Fractions are left out, because missing values have been replaced by the column's mean.
     """
     return frozenset(f"{value:g}" for value in np.unique(values) if value % 1 == 0)
-
-
-def _are_row_numbers(values: np.ndarray) -> bool:
-    """Return whether a client's values count its rows, as 1, 2, 3, … do."""
-    distinct = np.unique(values)
-    is_consecutive = bool((np.diff(distinct) == 1).all())
-    # The client's test rows may repeat the numbers, so only 70% of the values must be distinct.
-    return is_consecutive and len(distinct) >= max(_MIN_ROWS, 0.7 * len(values))
 
 
 def _different_units(values_by_site: dict[str, np.ndarray]) -> str:

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from fedscale.data.custom.metadata import ReadOptions
 from fedscale.data.custom.table import RawSplit
-from fedscale.data.custom.tables.split_column import apply_split_column
+from fedscale.data.custom.tables.split_column import apply_split_column, apply_unnamed_columns
 from fedscale.data.custom.validation_set import apply_setting, read_validation
 
 
@@ -16,6 +16,7 @@ def stated_splits(
     """Return the training, test and validation splits, given the result of a reader."""
     if options.split_column:
         train, test = apply_split_column(train, test, options.split_column, options.folds)
+    train, test = apply_unnamed_columns(train, test, options)
     if options.folds and test:
         validation = " and its validation set" if train._validation else ""
         train = train.with_notes(

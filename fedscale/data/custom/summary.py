@@ -17,6 +17,7 @@ import numpy as np
 from fedscale.data.checks.overlap import split_warnings
 from fedscale.data.custom import labels
 from fedscale.data.custom.folders.layout import as_settings
+from fedscale.data.custom.images.float_images import UNROUNDED
 from fedscale.data.custom.metadata import DatasetMetadata, UserData
 from fedscale.data.custom.site_checks import compare_sites, dropped_clients_note
 from fedscale.data.custom.table import (
@@ -29,6 +30,7 @@ from fedscale.data.custom.text.texts import TEXT, Texts
 from fedscale.data.custom.validation import find_problems, subsample
 from fedscale.data.custom.values import Concatenation, Samples
 from fedscale.data.scaling import FeatureStatistics
+from fedscale.data.size_limits import check_padding
 
 _MAX_SCALE_ROWS = 2_000_000
 """Maximum number of training rows from which `data.scale=auto` is decided."""
@@ -144,7 +146,13 @@ def _client_names(train: RawSplit, clients: np.ndarray) -> np.ndarray:
     indices, first = np.unique(clients[: len(train.labels)], return_index=True)
     first_samples = first[indices >= 0]  # one per client; −1 marks dropped clients
     names = labels.decode_client_ids(np.asarray(train.clients)[first_samples])
-    return names.astype(str) if names.dtype == object else names
+    if names.dtype != object:
+        return names
+    texts = list(map(str, names))  # NumPy stores all of them at the width of the longest.
+    longest = max(texts, key=len, default="")
+    cause = f"the client ID {longest[:40]!r} has {len(longest):,} characters"
+    check_padding(len(texts) * len(longest), sum(map(len, texts)), cause, "shorten that ID")
+    return names.astype(str)
 
 
 def _metadata(
@@ -161,7 +169,9 @@ def _metadata(
     items = samples.items
     notes = _all_notes(splits, samples, encoded_labels, testing)
     about = _describe_columns(train, samples)
-    in_scale = _is_in_scale(items, testing, is_regression=encoded_labels.labels_are == "numbers")
+    are_images = UNROUNDED in samples.preprocessing
+    regresses_on_features = encoded_labels.labels_are == "numbers" and not are_images
+    in_scale = _is_in_scale(items, testing, is_regression=regresses_on_features)
     preprocessing = {"sample": train.sample, **train.preprocessing, **samples.preprocessing}
     if encoded_labels.labels_are == "numbers" and train.labels.ndim == 2 and train.classes:
         preprocessing["targets"] = train.classes

@@ -40,6 +40,8 @@ REVISION = 4
 """Marks data with parts that are easily overlooked, such as the arrays x_val and y_val."""
 LAYOUT_REVISION = 5
 """Marks folders whose subfolders are sites or splits, and not classes."""
+SPLIT_REVISION = 20
+"""Marks data that is split by its related samples or by a column, or that has a false feature."""
 SAMPLES = (
     "image", "img", "images", "x", "pixel_values", "features", "tokens", "input_ids", "data",
     "inputs",

@@ -16,7 +16,7 @@ from fedscale.data.custom.table import (
 from fedscale.data.custom.tables.frame import Frame
 from fedscale.data.custom.text import conversations
 from fedscale.data.partition.folds import too_many_folds
-from fedscale.data.partition.groups import hold_out_groups, with_every_class
+from fedscale.data.partition.relations import Relations
 
 _MISSING_CLASS_REVISION = 8
 """Marks data whose test set of whole groups is adjusted so that both sides have every class."""
@@ -27,7 +27,7 @@ def choose_test_set(
     test: RawSplit | None,
     encoded: labels.EncodedLabels,
     owners: np.ndarray | None,
-    groups: np.ndarray | None,
+    relations: Relations,
     folds: int,
 ) -> tuple[np.ndarray, int]:
     """Return a mask of the samples that do not train, and the revision of this choice or 0.
@@ -36,22 +36,30 @@ def choose_test_set(
     for unlabelled data. With `folds`, each run chooses its own test set later.
     """
     classes = encoded.numbers
-    if folds and (problem := too_many_folds(folds, len(classes), groups)):
+    if folds and (problem := too_many_folds(folds, len(classes), relations.groups)):
         raise BadDataError(problem)
     if folds or test is not None:
         return np.arange(len(classes)) >= len(train.labels), 0
     is_unlabelled = bool(train.lacks)  # `lacks` is the reader's error about missing labels.
     strata = owners if owners is not None and is_unlabelled else classes
-    if groups is None:
+    if relations.groups is None or _are_sampler_repeats(train, relations):
         return _hold_out_samples(train, strata, encoded.names), 0
     try:
-        is_drawn = hold_out_groups(groups, strata, 1 / labels.HELD_OUT)
+        is_drawn = relations.hold_out(strata, 1 / labels.HELD_OUT)
     except ValueError as error:
         raise BadDataError(str(error)) from None
     if encoded.labels_are != "classes":
         return is_drawn, 0
-    is_test = with_every_class(is_drawn, groups, classes)
+    is_test = relations.with_every_class(is_drawn, classes)
     return is_test, 0 if np.array_equal(is_test, is_drawn) else _MISSING_CLASS_REVISION
+
+
+def _are_sampler_repeats(train: RawSplit, relations: Relations) -> bool:
+    """Return whether the groups are just the samples that a sampler has repeated."""
+    if train.indices is None or relations.groups is None or relations.is_series:
+        return False
+    _, sources = np.unique(train.indices, return_inverse=True)
+    return np.array_equal(relations.groups, sources)
 
 
 def _hold_out_samples(train: RawSplit, strata: np.ndarray, names: tuple[str, ...]) -> np.ndarray:

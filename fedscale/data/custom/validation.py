@@ -12,13 +12,16 @@ from collections.abc import Iterable, Iterator, Sequence
 import numpy as np
 
 from fedscale.data.custom.mapped import stored_channels
-from fedscale.data.custom.tables.label_leaks import leak_warnings
+from fedscale.data.custom.table import join_first
+from fedscale.data.custom.tables.label_leaks import label_copies
 from fedscale.data.custom.text.texts import Texts
+from fedscale.store.warning_kinds import LABEL_LEAK, tagged
 
 MAX_SEARCHED_BYTES = 2**31
 """Largest dataset, in bytes, that is searched for test samples in the training set."""
 _MAX_VALUES = 1 << 23
 """Approximate number of values per split from which feature statistics are computed."""
+_MAX_COMPARED_ROWS = 20_000
 _NEARLY_BLACK = 16
 """Pixel value below which a whole dataset is reported as nearly black."""
 
@@ -54,7 +57,13 @@ def _table_problems(
     train = items[train_rows].astype(np.float64)
     test = items[subsample(testing, max_rows)]
 
-    yield from leak_warnings(train, labels[train_rows], test, feature_names)
+    # A table leaves such columns out, but an array must keep the shape that its model expects.
+    if not names:
+        rows = subsample(np.ones(len(train), bool), _MAX_COMPARED_ROWS)
+        features = dict(zip(feature_names, train[rows].T, strict=True))
+        if copies := label_copies(features, labels[train_rows[rows]]):
+            text = f"the label has a copy among the inputs ({join_first(copies)}); remove it"
+            yield tagged(LABEL_LEAK, text)
 
     mean = train.mean(0)
     std = train.std(0)

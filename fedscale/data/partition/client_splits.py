@@ -25,8 +25,8 @@ from fedscale.core import seeds
 from fedscale.data.catalogue import Dataset, Split
 from fedscale.data.component import Data
 from fedscale.data.partition import partitioning
-from fedscale.data.partition.groups import draw_groups, hold_out_per_client
 from fedscale.data.partition.partitioning import Partition
+from fedscale.data.partition.relations import Relations
 
 
 class ClientPartition(Partition):
@@ -81,7 +81,7 @@ def partition_clients(data: Data, train: Split, seed: int, validation: float = 0
         """Return the training, held-out and early-stopping parts, in that order."""
         training_and_held_out = _training_and_held_out_parts(data, examples, seed)
         return _with_early_stopping_parts(
-            training_and_held_out, data, seed, early_stopping_fraction, examples._groups
+            training_and_held_out, data, seed, early_stopping_fraction, examples._relations
         )
 
     # For most datasets, `train.partition(all_parts)` simply returns `all_parts(train)`. A tokenized
@@ -142,9 +142,10 @@ def _training_and_held_out_parts(data: Data, train: Split, seed: int) -> Partiti
         return Partition.from_sizes(parts.indices, np.pad(parts.sizes, (0, len(parts))))
     _check_sizes(data, parts.sizes)
     rng = seeds.component_stream(seed, "<local test>")
-    training, held_out = hold_out_per_client(parts, splits.local_test, rng, train._groups)
+    relations = train._relations
+    training, held_out = relations.hold_out_per_client(parts, splits.local_test, rng)
     if data.validation:  # Tuning must not see the local test sets, so they are discarded.
-        training, held_out = hold_out_per_client(training, data.validation, rng, train._groups)
+        training, held_out = relations.hold_out_per_client(training, data.validation, rng)
     return _joined(training, held_out)
 
 
@@ -179,9 +180,7 @@ def _draw_public(data: Data, train: Split, seed: int) -> np.ndarray:
             "remain for the clients; use a smaller number or the name of another dataset"
         )
     rng = seeds.component_stream(seed, "<public data>")
-    if train._groups is not None:
-        return draw_groups(train._groups, size, rng)
-    return np.sort(rng.choice(len(train), size, replace=False))
+    return train._relations.draw(len(train), size, rng)
 
 
 def _move_unseen_last(parts: Partition, data: Data, seed: int) -> Partition:
@@ -206,7 +205,7 @@ def _check_sizes(data: Data, sizes: np.ndarray) -> None:
 
 
 def _with_early_stopping_parts(
-    parts: Partition, data: Data, seed: int, fraction: float, groups: np.ndarray | None
+    parts: Partition, data: Data, seed: int, fraction: float, relations: Relations
 ) -> Partition:
     """Move a `fraction` of each of the first M parts to M new parts at the end, for early stopping.
 
@@ -215,7 +214,7 @@ def _with_early_stopping_parts(
     if not fraction:
         return parts
     rng = seeds.component_stream(seed, "<early stopping>")
-    training, early_stopping = hold_out_per_client(parts[: data.clients], fraction, rng, groups)
+    training, early_stopping = relations.hold_out_per_client(parts[: data.clients], fraction, rng)
     is_custom_scheme = bool(data.origin)  # Only a custom scheme can make parts overlap.
     if is_custom_scheme and np.isin(early_stopping.indices, training.indices).any():
         raise ValueError(

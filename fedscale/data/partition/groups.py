@@ -11,6 +11,11 @@ import numpy as np
 from fedscale.data.partition import partitioning
 from fedscale.data.partition.partitioning import Partition
 
+ONE_GROUP = (
+    "the training samples form one group, so none can be held out; set data.group_by to a column "
+    "with more values, or to none"
+)
+
 
 def representatives(groups: np.ndarray, labels: np.ndarray) -> np.ndarray:
     """Return the index of one sample per group, which has the group's most common label."""
@@ -43,10 +48,7 @@ def hold_out_groups(groups: np.ndarray, labels: np.ndarray, fraction: float) -> 
     """
     shuffled = np.random.default_rng(0).permutation(representatives(groups, labels))
     if len(shuffled) < 2:
-        raise ValueError(
-            "data.group_by: the training samples form one group, so none can be held out; choose "
-            "a column with more values"
-        )
+        raise ValueError(ONE_GROUP)
     by_class = shuffled[np.argsort(labels[shuffled], kind="stable")]
     count = min(max(1, round(fraction * len(by_class))), len(by_class) - 1)
     # Even spacing is proportional also where each class has too few groups for a share of its own.
@@ -60,6 +62,9 @@ def with_every_class(is_held_out: np.ndarray, groups: np.ndarray, labels: np.nda
     A split that has them is unchanged. No exchange costs a side one of its classes, so a class can
     stay missing, as one that occurs in a single group does.
     """
+    is_present = np.bincount(2 * labels + is_held_out, minlength=2 * (labels.max() + 1)) > 0
+    if is_present.all():
+        return is_held_out
     _, first, groups = np.unique(groups, return_index=True, return_inverse=True)
     sides = is_held_out[first].astype(np.int64)
     owners, classes = _memberships(groups, labels)
@@ -115,9 +120,18 @@ def hold_out_per_client(
     is_first = np.zeros(len(own_groups), bool)
     is_first[np.unique(own_groups, return_index=True)[1]] = True
     _, chosen = partitioning.hold_out_rows(_select(parts, is_first), fraction, rng)
-    is_held_out = np.isin(own_groups, groups[chosen.indices])
+    return divide_parts(parts, own_groups, np.isin(own_groups, groups[chosen.indices]))
+
+
+def divide_parts(
+    parts: Partition, own_groups: np.ndarray, is_held_out: np.ndarray
+) -> tuple[Partition, Partition]:
+    """Divide each part by a mask, but leave every client one group to train on.
+
+    Both arrays have a value for each of `parts.indices`.
+    """
     is_emptied = (_select(parts, ~is_held_out).sizes == 0) & (parts.sizes > 0)
-    is_held_out &= ~np.isin(own_groups, own_groups[parts.offsets[:-1][is_emptied]])
+    is_held_out = is_held_out & ~np.isin(own_groups, own_groups[parts.offsets[:-1][is_emptied]])
     return _select(parts, ~is_held_out), _select(parts, is_held_out)
 
 

@@ -44,7 +44,7 @@ def _missing_classes(data: Data, dataset: Dataset, parts: Partition) -> Iterator
     if data.labels_are != "classes" or not (is_custom or data._fold.folds):
         return
     classes = np.union1d(dataset.train.labels, dataset.test.labels)
-    unit = "samples" if dataset.train._groups is None else "groups"
+    unit = "samples" if dataset.train._relations.groups is None else "groups"
     remedy = "use fewer folds" if data._fold.folds else "state the split in data.split_column"
     for name, labels in _drawn_sets(data, dataset, parts):
         missing = [dataset.class_names[label] for label in np.setdiff1d(classes, labels)]

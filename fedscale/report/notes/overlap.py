@@ -24,9 +24,6 @@ _CAVEATS = {
     warning_kinds.UNKNOWN_OVERLAP: (
         "It is unknown whether the warm start's model was trained on the test data."
     ),
-    warning_kinds.UNSTATED_GROUPS: (
-        "A feature seems to identify groups that the split divides, so scores may be too high."
-    ),
     warning_kinds.LABEL_LEAK: "One feature determines the label, so scores may be too high.",
     warning_kinds.ONE_TEST_CLASS: "The test set has a single class, so scores may be too high.",
     warning_kinds.TARGET_SCALE: (

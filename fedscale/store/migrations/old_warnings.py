@@ -20,6 +20,8 @@ _WORDING = {
     warning_kinds.LABEL_LEAK: "alone determines the (label|class)",
 }
 """These patterns are final, as those texts are."""
+_RENAMED = {"unstated_groups": warning_kinds.TEST_OVERLAP}
+"""Up to 0.14, a run warned of groups that its split divided."""
 _UNCOVERED_START = (
     "treats the saved run's training data as public",
     "private samples equal|with this run's test samples is unknown",
@@ -31,7 +33,7 @@ def kinds_of_run(kinds: object, warnings: object) -> set[str]:
     """Return a stored run's kinds, given its values of `warning_kinds.COLUMN` and "warnings"."""
     text = str(warnings)
     if isinstance(kinds, str):
-        found = set(kinds.split(",")) - {""}
+        found = {_RENAMED.get(kind, kind) for kind in kinds.split(",") if kind}
     else:
         found = {kind for kind, words in _WORDING.items() if re.search(words, text)}
     if all(re.search(words, text) for words in _UNCOVERED_START):

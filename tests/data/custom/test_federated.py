@@ -53,6 +53,7 @@ def tensors(client, count):
 
 def frame(client, count):
     x, y = arrays(client, count)
+    x[:, :2] += x[:, 2:] / 2  # Exact copies of the client or the label would be left out.
     return pd.DataFrame(x, columns=[*"abc"]).assign(label=y)
 
 
@@ -82,7 +83,7 @@ def test_each_client_keeps_its_training_and_test_samples(kind, form, clients):
     train, test = ([KINDS[kind](n, size + n) for n in range(clients)] for size in (20, 4))
     data = convert(FORMS[form](train, test))
     assert sizes(data) == {n: (20 + n, 4 + n) for n in range(clients)}
-    assert np.array_equal(data.items[:, :2], np.c_[data.clients, data.labels])
+    assert np.array_equal(np.floor(data.items[:, :2]), np.c_[data.clients, data.labels])
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -269,7 +270,9 @@ def test_a_named_column_holds_the_clients():
         with pytest.raises(fs.ConfigError, match=r"(?i)are a, b, c.*subject|\(x, y, subject\)"):
             config(source, **{"data.client": "patient"})
     assert config("bare.csv", **{"data.client": 5, "data.label": 4}).data.clients == 5
-    assert config("a.csv", **{"data.client": "none"}).data.dataset_metadata.shape == (5,)
+    assert config(
+        "a.csv", **{"data.client": "none", "data.group_by": "none"}
+    ).data.dataset_metadata.shape == (5,)
     with pytest.raises(fs.ConfigError, match="this is the label column"):
         config("a.csv", **{"data.client": "label"})
     with pytest.raises(fs.ConfigError, match="not a table with such a column"):
@@ -474,7 +477,8 @@ def test_next_character_windows_become_each_client_s_text():
     for data in map(convert, ("all.json", "all.csv")):
         assert [text_of(data, t) for t in (0, 1)] == [texts["b"][:880], texts["b"][880:1080]]
     pd.DataFrame(rows, columns=["text", "label", "client"]).to_parquet("all.parquet")
-    assert "overlapping windows" in warnings_of(convert("all.parquet"))
+    with pytest.raises(BadDataError, match="overlapping windows"):
+        convert("all.parquet")
 
 
 def test_leaf_tweets_comments_and_image_names():

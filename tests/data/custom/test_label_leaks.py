@@ -1,4 +1,6 @@
-"""The leak check reports a feature if it determines the class, and not conversely."""
+"""Row numbers and copies of the label are left out of a table, and measurements stay."""
+
+import json
 
 import numpy as np
 import pandas as pd
@@ -6,74 +8,96 @@ import pytest
 from sklearn import datasets
 
 from fedscale.data.custom import loading
-from fedscale.data.custom.tables.label_leaks import leak_warnings
+from fedscale.data.custom.table import BadDataError
 
+pytestmark = pytest.mark.usefixtures("cache")
 RNG = np.random.default_rng(0)
 ROWS = np.arange(400)
 NOISE = RNG.normal(size=400)
 FOUR = ROWS % 4
 CODES = RNG.integers(12, size=400)
-PATIENTS = ROWS // 20
+NUMBERS = np.sort(RNG.choice(10**6, 400, replace=False))
+SHUFFLED = RNG.permutation(400)
+TARGET = RNG.random(400) + 1
 
 
-def leaks(features, labels, testing=ROWS % 5 == 0):
-    table = np.column_stack(features).astype(float)
-    names = [f"x{index}" for index in range(table.shape[1])]
-    labels = np.asarray(labels, int)
-    return " ".join(leak_warnings(table[~testing], labels[~testing], table[testing], names))
+def read(data, **options):
+    return loading.inspect_dataset(loading.register_dataset(data), loading.ReadOptions(**options))
 
 
-@pytest.mark.parametrize(
-    ("feature", "labels"),
-    [
-        pytest.param(7 * FOUR, FOUR, id="copy"),
-        pytest.param(ROWS, ROWS // 200, id="sorted ID"),
-        pytest.param(-ROWS, ROWS >= 380, id="sorted ID, rare class"),
-        pytest.param(ROWS, ROWS // 100 % 2, id="ID sorted within two sites"),
-        pytest.param(FOUR + RNG.random(400), FOUR, id="binned score"),
-        pytest.param(CODES, CODES % 3, id="finer code"),
-    ],
-)
-def test_a_feature_that_determines_the_class_is_reported(feature, labels):
-    assert leaks([NOISE, feature], labels).startswith("x1 alone determines the class")
+def used(metadata):
+    return [column["name"] for column in json.loads(metadata.preprocessing)["columns"]]
+
+
+def table(features, labels):
+    columns = {f"x{index}": values for index, values in enumerate(features)}
+    return pd.DataFrame({"noise": NOISE, **columns, "label": labels})
 
 
 @pytest.mark.parametrize(
     ("features", "labels"),
     [
-        pytest.param([FOUR // 2], FOUR, id="symptom"),
-        pytest.param([FOUR // 2, FOUR % 2], FOUR, id="two symptoms"),
-        pytest.param([FOUR == 0], FOUR, id="symptom of one class"),
-        pytest.param([ROWS], RNG.permutation(FOUR), id="shuffled ID"),
-        pytest.param([FOUR % 2 + 0.25 * NOISE], FOUR % 2, id="strong feature"),
-        pytest.param([*RNG.normal(size=(500, 400))], ROWS == 1, id="one positive"),
-        pytest.param([NOISE[ROWS // 4]], FOUR[ROWS // 4], id="duplicates"),
-        pytest.param([np.where(ROWS < 200, NOISE, NOISE[PATIENTS])], ROWS // 200, id="oversampled"),
-        pytest.param([ROWS], 0 * ROWS, id="one class"),
+        pytest.param([7 * FOUR], FOUR, id="copy"),
+        pytest.param([np.array([*"abcd"])[FOUR]], FOUR, id="names of the classes"),
+        pytest.param([np.where(ROWS % 7, FOUR, np.nan)], FOUR, id="copy with empty cells"),
+        pytest.param([np.where(ROWS % 2, "yes", None)], ROWS % 2, id="filled for one class"),
+        pytest.param([label == FOUR for label in range(4)], FOUR, id="one-hot"),
+        pytest.param([label == FOUR for label in range(1, 4)], FOUR, id="dummies"),
+        pytest.param([3 * TARGET - 1], TARGET, id="target in other units"),
+        pytest.param([np.log(TARGET)], TARGET, id="logarithm of the target"),
+        pytest.param([NUMBERS], ROWS // 200, id="sorted ID"),
+        pytest.param([NUMBERS[SHUFFLED]], SHUFFLED // 200, id="sorted ID, shuffled rows"),
+        pytest.param([-NUMBERS], (ROWS >= 380) * 1, id="sorted ID, rare class"),
+        pytest.param([NUMBERS], ROWS // 100 % 2, id="ID sorted within two sites"),
+        pytest.param([NUMBERS], (ROWS // 200) ^ (ROWS % 13 == 0), id="mostly sorted ID"),
+        pytest.param([NUMBERS], np.sort(TARGET) + 0.1 * NOISE[::-1], id="ID sorted by target"),
     ],
 )
-def test_other_features_are_not_reported(features, labels):
-    assert not leaks(features, labels)
+def test_a_column_that_reveals_the_label_is_left_out_unless_it_is_kept(features, labels):
+    rows = table(features, labels)
+    metadata = read(rows)
+    assert used(metadata) == ["noise"] and not metadata.warnings
+    assert sum("x0" in note and "data.keep_columns" in note for note in metadata.notes) == 1
+    assert "x0" in used(read(rows, keep_columns="x0"))
+    assert used(read((rows[ROWS % 5 > 0], rows[::5]))) == ["noise"]
 
 
-def test_a_patients_constant_is_no_leak_if_other_patients_are_tested():
-    assert not leaks([NOISE[PATIENTS]], PATIENTS % 2, testing=PATIENTS < 4)
-
-
-@pytest.mark.parametrize("first", [0, 1])
-def test_a_one_hot_copy_of_the_label_is_reported(first):
-    indicators = [label == FOUR for label in range(first, 4)]
-    assert "together determine the class" in leaks([NOISE, *indicators], FOUR)
-
-
-@pytest.mark.usefixtures("cache")
-def test_a_categorical_column_is_reported_as_a_whole():
-    table = pd.DataFrame({"noise": NOISE, "ward": [f"w{c}" for c in CODES], "label": CODES % 3})
-    metadata = loading.inspect_dataset(loading.register_dataset(table))
-    assert "ward alone determines the class" in " ".join(metadata.warnings)
+@pytest.mark.parametrize(
+    ("features", "labels"),
+    [
+        pytest.param([FOUR + RNG.random(400)], FOUR, id="binned score"),
+        pytest.param([CODES], CODES % 3, id="finer code"),
+        pytest.param([ROWS // 7], (ROWS // 7 > 30) * 1, id="table sorted by age"),
+        pytest.param([FOUR // 2, FOUR % 2], FOUR, id="two symptoms"),
+        pytest.param([FOUR == 0], FOUR, id="symptom of one class"),
+        pytest.param([NUMBERS], RNG.permutation(FOUR), id="unrelated ID"),
+        pytest.param([TARGET + 0.01 * NOISE], TARGET, id="strong feature"),
+        pytest.param([*RNG.normal(size=(50, 400))], (ROWS < 2) * 1, id="two positives"),
+    ],
+)
+def test_other_features_stay(features, labels):
+    metadata = read(table(features, labels))
+    assert len(used(metadata)) == 1 + len(features) and not metadata.warnings
 
 
 @pytest.mark.parametrize("name", ["iris", "wine", "breast_cancer", "digits"])
-def test_real_tables_raise_no_alarm(name):
-    x, y = getattr(datasets, f"load_{name}")(return_X_y=True)
-    assert not leaks(x.T, y, testing=np.arange(len(y)) % 5 == 0)
+@pytest.mark.parametrize("classes", [2, 10])
+def test_real_tables_keep_every_column_and_their_plain_split(name, classes):
+    rows = getattr(datasets, f"load_{name}")(as_frame=True).frame
+    rows = rows[rows.target < classes].reset_index(drop=True)
+    metadata = read(rows)
+    assert used(metadata) == list(rows.columns[:-1])
+    assert not metadata._identity_names and "label" not in " ".join(metadata.warnings)
+
+
+def test_texts_are_not_replaced_by_the_names_of_their_classes():
+    texts = [f"review number {row} of this product" for row in ROWS]
+    rows = pd.DataFrame({"text": texts, "label_text": np.array([*"abcd"])[FOUR], "label": FOUR})
+    assert read(rows).texts
+    with pytest.raises(BadDataError, match=r"a copy of the label.*data\.keep_columns"):
+        read(rows.drop(columns="text"))
+
+
+def test_an_array_keeps_its_shape_and_is_reported():
+    metadata = read((np.column_stack([NOISE, FOUR]), FOUR))
+    assert metadata.shape == (2,) and "copy among the inputs (feature 2)" in metadata.warnings[0]

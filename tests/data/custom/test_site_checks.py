@@ -66,15 +66,24 @@ def test_an_extra_column_is_ignored_but_a_missing_or_renamed_one_is_refused():
             convert(as_folder(tables | {"west": changed}))
 
 
-@pytest.mark.parametrize("values", [lambda n: np.arange(40), lambda n: n, lambda n: "abc"[n]])
-def test_an_id_among_the_features_is_reported(values):
+@pytest.mark.parametrize(
+    "values", [lambda n: np.roll(np.arange(40), n), lambda n: n, lambda n: "abc"[n]]
+)
+def test_an_id_among_the_features_is_left_out(values):
     tables = {name: own.assign(ward=values(n)) for n, (name, own) in enumerate(sites().items())}
-    assert "but are used as features: ward;" in warnings_of(convert(as_folder(tables)))
+    data = convert(as_folder(tables))
+    assert data.metadata.shape == (4,) and "left out: ward (" in " ".join(data.metadata.notes)
+    assert not warnings_of(data) and not data.metadata._has_relations
 
 
 def test_a_client_column_with_the_names_of_splits():
     table = sites()["north"].assign(client=["train", "test"] * 20)
-    assert "named like splits, but are trained on: test, train" in warnings_of(convert(table))
+    with pytest.raises(
+        fs.ConfigError, match=r"named like splits: test, train.*data\.client=client"
+    ):
+        fs.preset("fedavg", backbone="mlp", data=table)
+    assert fs.preset("fedavg", backbone="mlp", data=table, **{"data.client": "client"})
+    assert convert(table.assign(client=["Val", "Dev"] * 20)).metadata.clients == 2
 
 
 def test_clients_without_training_or_test_samples_are_counted():
@@ -94,6 +103,6 @@ def test_numeric_codes_and_record_numbers_are_reported():
     for site, codes in (("north", [0, 1]), ("south", [1, 2])):
         columns = {"sex": rng.choice(codes, 40), "patient": rng.choice(10**6, 40)}
         tables[site] = pd.DataFrame(columns).assign(label=rng.choice(2, 40))
-    warnings = warnings_of(convert(tables))
-    assert "sex (north has 0, 1 but south has 1, 2)" in warnings
-    assert "are used as features: patient" in warnings
+    data = convert(tables)
+    assert "sex (north has 0, 1 but south has 1, 2)" in warnings_of(data)
+    assert "left out: patient (" in " ".join(data.metadata.notes)

@@ -32,7 +32,13 @@ from fedscale.data.custom.packing import InputLayout
 from fedscale.data.custom.python import objects
 from fedscale.data.custom.python.object_hashes import hash_objects, members
 from fedscale.data.custom.stated_splits import stated_splits
-from fedscale.data.custom.table import NO_CLIENTS, NOT_A_FOLDER, BadDataError, RawSplit
+from fedscale.data.custom.table import (
+    NO_CLIENTS,
+    NOT_A_FOLDER,
+    SPLIT_REVISION,
+    BadDataError,
+    RawSplit,
+)
 from fedscale.data.custom.tables.chosen_columns import Exclusion
 from fedscale.data.custom.text.texts import Texts
 from fedscale.data.custom.values import TEXT_NOT_IMAGES, resize_to_square
@@ -114,10 +120,14 @@ class Source:
             also_hashed.append(np.array([options.folds]))
         if train._fold_numbers is not None:
             also_hashed.append(train._fold_numbers)
-        if data._is_missing is not None:
+        if data._is_missing is not None and options.folds:
             also_hashed.append(data._is_missing)
         if data._groups is not None:
             also_hashed.append(data._groups)
+        if data._related is not None and options.folds:
+            also_hashed.append(data._related)
+        if validation and data._is_split_by_runs:
+            also_hashed.append(np.array([SPLIT_REVISION]))
         if train._validation:
             also_hashed.append(np.array([data.metadata._validation]))
         sha = _hash_and_hold(data, *also_hashed)

@@ -52,6 +52,7 @@ from fedscale.data.custom.tables.nested_instances import flatten_instances
 from fedscale.data.custom.tables.parsing import FileFormat
 from fedscale.data.custom.text import conversations
 from fedscale.data.custom.validation_set import SplitNames
+from fedscale.data.size_limits import check_table
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -92,13 +93,13 @@ def divide_rows(
     Rows marked "test" form the test split. If there are none, validation rows are used instead.
     Otherwise, these are attached to the training split.
     """
-    row_splits = np.array([str(value).strip().lower() for value in column.to_pylist()])
+    row_splits = np.array([str(value).strip().lower() for value in column.to_pylist()], object)
     present = set(row_splits.tolist())
     names = SplitNames.of(present)
     if not names.train:
         raise BadDataError(
             f"column {name} marks no training rows (its values are "
-            f"{', '.join(sorted(present)[:6])}); write 'train' in it for training rows and "
+            f"{', '.join(sorted(present)[:6]):.200}); write 'train' in it for training rows and "
             "'test' for test rows, or numbers if it states folds"
         )
     train = replace(read(row_splits == names.train), _split_column=name)
@@ -109,9 +110,9 @@ def divide_rows(
         train = replace(train, _validation=ValidationSet(partial(read, is_validation), note))
     used = [split for split in (names.train, names.validation, names.test) if split]
     if unused := sorted(present.difference(used)):
-        num_unused = len(row_splits) - np.isin(row_splits, used).sum()
+        num_unused = len(row_splits) - sum(int((row_splits == split).sum()) for split in used)
         train = train.with_notes(
-            f"{num_unused:,} rows are ignored ({name}={', '.join(unused[:3])}), because "
+            f"{num_unused:,} rows are ignored ({name}={', '.join(unused[:3]):.100}), because "
             "they belong to neither the training nor the test set"
         )
     return train, test
@@ -130,6 +131,7 @@ def to_split(columns: pa.Table, label: str = "", client: str = "") -> RawSplit:
     Raises:
         BadDataError: a required column is missing or has an unsupported type.
     """
+    check_table(columns)
     # Instruction data may nest several (input, output) pairs in a cell. Each pair becomes a row.
     columns = flatten_instances(columns)
     index_names = _index_columns(columns, client)
@@ -172,10 +174,20 @@ def to_split(columns: pa.Table, label: str = "", client: str = "") -> RawSplit:
     # The user is told about ignored index columns, except for plain row numbers.
     if named_index := [name for name in index_names if not name.startswith(_ROW_NUMBERS)]:
         split = split.with_notes(ignored_note("index columns", named_index))
-    if unused or named_index:
-        split = replace(split, _other_columns=columns.select([*unused, *named_index]))
+    # An unnamed index of dates still orders the rows of a series.
+    useful_index = [
+        name for name in index_names if name in named_index or _holds_dates(columns[name])
+    ]
+    if unused or useful_index:
+        split = replace(split, _other_columns=columns.select([*unused, *useful_index]))
     # The file's parser has recorded the revision in the table.
     return replace(split, revision=FileFormat.of(columns).revision, client=client_name or "")
+
+
+def _holds_dates(column: pa.ChunkedArray) -> bool:
+    import pyarrow.types as kinds
+
+    return bool(kinds.is_timestamp(column.type) or kinds.is_date(column.type))
 
 
 def _index_columns(columns: pa.Table, client: str = "") -> list[str]:
@@ -382,12 +394,30 @@ def find_label_and_client(
             f"no label column was found (looked for {', '.join(LABELS)}); the columns are "
             f"{column_names}; set data.label=NAME"
         )
+    if not label:
+        _reject_coordinate_as_label(names, label_name, client)
     if client and name_key(client) == name_key(label_name):
         raise BadDataError(
             f"data.client={client}: this is the label column; name another one, or set data.label"
         )
     others = [name for name in names if name not in (label_name, *targets)]
     return label_name, find_column(others, client_keys(client))
+
+
+def _reject_coordinate_as_label(names: Sequence[str], label_name: str, client: str) -> None:
+    """Raise `BadDataError` if the default label is y, but stands among the coordinates x and z."""
+    keys = [name_key(name) for name in names]
+    if name_key(label_name) != "y" or not {"x", "z"}.issubset(keys):
+        return
+    other_roles = ("split", *client_keys(client))
+    last = [name for name in names if name_key(name) not in other_roles][-1]
+    if last == label_name:  # A label usually comes last.
+        return
+    example = "NAME" if name_key(last) in ("x", "z") else normalize_name(last)
+    raise BadDataError(
+        f"column {label_name} may be the label or a coordinate beside x and z; set "
+        f"data.label={label_name}, or name another column, as in data.label={example}"
+    )
 
 
 def check_client(names: Sequence[str], client: str) -> None:

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedscale.data.custom.identities import as_strings, value_columns
-from fedscale.data.custom.table import TESTS, TRAINS, BadDataError, RawSplit, join_first, name_key
-from fedscale.data.custom.tables.frame import Frame
-from fedscale.store.warning_kinds import UNSTATED_GROUPS, tagged
+from fedscale.data.custom.identities import as_strings
+from fedscale.data.custom.table import TESTS, TRAINS, BadDataError, join_first, name_key
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -86,17 +83,8 @@ def _settings(folds: int) -> str:
     return f"set data.folds={folds}, and data.fold to the values 0 to {folds - 1}"
 
 
-def unstated_fold_warnings(train: RawSplit, is_divided: bool) -> Iterator[str]:
-    """Warn about each column that numbers folds. `is_divided` is False beside a test set."""
-    is_drawn = is_divided and train._fold_numbers is None
-    kept = train.items._kept if isinstance(train.items, Frame) else ()
-    for name, column in value_columns(train).items():
-        if name in kept or not _FOLD_NAME.fullmatch(name_key(name)):
-            continue
-        if 0 < (count := count_folds(column)) <= len(column) // 2:
-            text = (
-                f"column {name} seems to number folds, but does not divide the data; set "
-                f"data.split_column={name} and data.folds={count}, or name it in "
-                "data.exclude_columns or data.keep_columns"
-            )
-            yield tagged(UNSTATED_GROUPS if is_drawn else "", text)
+def numbers_folds(name: str, column: pa.ChunkedArray) -> bool:
+    """Return whether a column has the name and the values of a column of folds."""
+    if not _FOLD_NAME.fullmatch(name_key(name)):
+        return False
+    return 0 < count_folds(column) <= len(column) // 2

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
@@ -31,8 +31,8 @@ from fedscale.data.custom.table import (
     names_by_key,
 )
 from fedscale.data.custom.tables import month_names, parsing
-from fedscale.data.custom.text.text_limits import check_example_sizes
 from fedscale.data.process_memory import process_memory
+from fedscale.data.size_limits import text_sizes
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -41,6 +41,8 @@ _log = logging.getLogger(__name__)
 
 _LARGE_ENCODING_BYTES = 10**9
 """Size above which the one-hot encoding of a column is announced."""
+_MAX_CAST_BYTES = 1000
+"""A dictionary-encoded column with a longer string is decoded in a slower way."""
 MAX_CATEGORIES = 100
 """Maximum number of distinct strings in a categorical column."""
 _MAX_KEPT_CATEGORIES = 1000
@@ -127,11 +129,16 @@ class Frame:
         columns: the table without its label and client columns.
         train: number of leading training rows, which decide how a column is used; 0 means all.
         _kept: the columns that `data.keep_columns` makes features.
+        _left_out: the reason, by name, for each column whose values show that it is no feature.
     """
 
     columns: pa.Table
     train: int = field(default=0)
     _kept: tuple[str, ...] = ()
+    _left_out: Mapping[str, str] = field(default_factory=dict)
+    _parsed: dict[str, tuple[pa.ChunkedArray, bool]] = field(
+        default_factory=dict, init=False, repr=False, compare=False
+    )
 
     def __len__(self) -> int:
         """Return the number of rows."""
@@ -170,17 +177,42 @@ class Frame:
                 f"column types differ between the training and {_split_name} sets "
                 f"({str(error).splitlines()[0][:90]}); give each column the same type in both sets"
             ) from None
-        return Frame(both, self.train or len(self), self._kept)
+        return Frame(both, self.train or len(self), self._kept, self._left_out)
+
+    def leaving_out(self, reasons: Mapping[str, str]) -> Frame:
+        """Return this table with more columns that are no features, each with its reason."""
+        frame = replace(self, _left_out={**self._left_out, **reasons})
+        frame._parsed.update(self._parsed)
+        return frame
+
+    def typed(self, name: str) -> pa.ChunkedArray:
+        """Return a column as numbers, dates or strings."""
+        column, _ = self._feature_column(name)
+        return column
+
+    def feature_columns(self) -> dict[str, pa.ChunkedArray]:
+        """Return the typed columns that `features` encodes."""
+        typed = {name: self.typed(name) for name in self.columns.column_names}
+        return {
+            name: column for name, column in typed.items() if not self._why_ignored(name, column)
+        }
 
     def _why_ignored(self, name: str, column: pa.ChunkedArray) -> str:
         """Return why a typed column is not a feature, or ""."""
+        if name in self._left_out:
+            return self._left_out[name]
         training_rows = self._training_rows(column)
         if name not in self._kept:
             return _reason_to_ignore(name, column, training_rows)
         _check_keepable(name, training_rows)
         return ""
 
-    def _feature_column(self, name: str, raw: pa.ChunkedArray) -> tuple[pa.ChunkedArray, bool]:
+    def _feature_column(self, name: str) -> tuple[pa.ChunkedArray, bool]:
+        if name not in self._parsed:
+            self._parsed[name] = self._parse(name, self.columns[name])
+        return self._parsed[name]
+
+    def _parse(self, name: str, raw: pa.ChunkedArray) -> tuple[pa.ChunkedArray, bool]:
         """Return a column as numbers, dates or strings, and whether it had the names of months.
 
         Dates with such names are parsed only in a column that would otherwise be ignored. A column
@@ -195,8 +227,22 @@ class Frame:
 
     def _missing_cells(self, names: Sequence[str]) -> np.ndarray:
         """Return a mask (columns, N) of the empty cells in the named columns."""
-        columns = (self._feature_column(name, self.columns[name])[0] for name in names)
+        columns = map(self.typed, names)
         return np.stack([column.is_null(nan_is_null=True).to_numpy() for column in columns])
+
+    def has_missing_numbers(self, names: Sequence[str]) -> bool:
+        """Return whether a mean replaces some cell of the named columns."""
+        columns = map(self.typed, names)
+        return any(_count_missing(column) for column in columns if not is_string(column))
+
+    def left_out_note(self) -> str:
+        """Return the message about the columns that `leaving_out` has named, or ""."""
+        if not self._left_out:
+            return ""
+        return Info(
+            f"these columns are left out: {format_ignored(dict(self._left_out))}; "
+            "data.keep_columns makes them features"
+        )
 
     def has_features(self) -> bool:
         """Return whether any column is usable as a numeric or categorical feature."""
@@ -277,13 +323,12 @@ class Frame:
         revision = 0
         date_formats = parsing.FileFormat.of(self.columns).dates  # by column, where known
         for name, raw in zip(self.columns.column_names, self.columns.columns, strict=True):
-            column, has_month_names = self._feature_column(name, raw)
+            column, has_month_names = self._feature_column(name)
             if reason := self._why_ignored(name, column):
                 ignored[name or "an unnamed column"] = reason
                 continue
             if has_month_names:
                 revision = month_names.REVISION
-                notes.append(_month_names_note(name))
             encoder = ColumnEncoder.fit(name, column, training)
             holds_dates = encoder.origin is not None
             if holds_dates:
@@ -303,12 +348,12 @@ class Frame:
         if not encoded_columns:
             raise BadDataError(
                 f"no column is usable as a feature: {format_ignored(ignored)}; add a numeric or "
-                "categorical column"
+                "categorical column, or name one in data.keep_columns"
             )
         if missing_counts:
             notes.append(_missing_values_note(missing_counts))
-        if ignored:
-            notes.append(f"ignored columns: {format_ignored(ignored)}")
+        if unusable := {name: why for name, why in ignored.items() if name not in self._left_out}:
+            notes.append(f"ignored columns: {format_ignored(unusable)}")
             notes.append(Info("to use such a column as a feature, name it in data.keep_columns"))
         return Features(
             items=np.concatenate(encoded_columns, axis=1),
@@ -319,10 +364,6 @@ class Frame:
             encoders=tuple(encoders),
             _revision=revision,
         )
-
-
-def _month_names_note(name: str) -> Info:
-    return Info(f"column {name} is read as dates; name it in data.exclude_columns to leave it out")
 
 
 def _check_one_hot_size(name: str, rows: int, categories: int, earlier_features: int) -> None:
@@ -381,15 +422,6 @@ def is_prose(name: str, column: pa.ChunkedArray) -> bool:
     return mean_words > 3 or name_key(name) in TEXT_COLUMNS
 
 
-def check_text_sizes(table: pa.Table, requested: str) -> None:
-    """Refuse an overlong text in the columns that are read as texts, before any is parsed."""
-    import pyarrow.compute as pc
-
-    for name in table.column_names:
-        if name_key(name) in (*TEXT_COLUMNS, name_key(requested)) and is_string(table[name]):
-            check_example_sizes(pc.binary_length(table[name]).fill_null(0).to_numpy())
-
-
 def format_ignored(left: dict[str, str]) -> str:
     """Format the columns excluded from the features, each with its reason, for a message."""
     return join_first([f"{name} ({reason})" for name, reason in left.items()], 8)
@@ -411,9 +443,17 @@ def infer_type(name: str, column: pa.ChunkedArray) -> pa.ChunkedArray:
 
 def without_dictionary(column: pa.ChunkedArray) -> pa.ChunkedArray:
     """Undo Arrow's dictionary encoding, with which it stores a `pandas.Categorical`."""
-    import pyarrow.types as kinds
+    import pyarrow as pa
+    import pyarrow.compute as pc
 
-    return column.cast(column.type.value_type) if kinds.is_dictionary(column.type) else column
+    if not pa.types.is_dictionary(column.type):
+        return column
+    value_type = column.type.value_type
+    if (pc.max(text_sizes(column)).as_py() or 0) <= _MAX_CAST_BYTES:
+        return column.cast(value_type)
+    # Arrow's cast would reserve the mean size of the distinct values for every row.
+    strings = pa.array(column.to_pylist(), value_type)
+    return strings if isinstance(strings, pa.ChunkedArray) else pa.chunked_array([strings])
 
 
 def is_string(column: pa.ChunkedArray) -> bool:
@@ -458,7 +498,7 @@ def _reason_to_ignore(name: str, column: pa.ChunkedArray, training_rows: pa.Chun
         # An empty cell counts as another value.
         varies = num_distinct > 1 or training_rows.null_count > 0
         return "" if varies else "constant"
-    if not _converts_to_floats(column):
+    if not converts_to_floats(column):
         return f"{column.type}"  # The reason is the unsupported type itself.
     return "row numbers" if _is_number(column) and _is_row_number(training_rows) else ""
 
@@ -476,7 +516,8 @@ def is_number_or_boolean(column: pa.ChunkedArray | pa.Array) -> bool:
     return bool(_is_number(column) or kinds.is_boolean(column.type))
 
 
-def _converts_to_floats(column: pa.ChunkedArray) -> bool:
+def converts_to_floats(column: pa.ChunkedArray) -> bool:
+    """Return whether a column holds numbers, booleans or dates."""
     import pyarrow.types as kinds
 
     is_date = kinds.is_timestamp(column.type) or kinds.is_date(column.type)
@@ -487,7 +528,7 @@ def _check_keepable(name: str, training_rows: pa.ChunkedArray) -> None:
     """Raise a BadDataError if a column in `data.keep_columns` cannot be encoded."""
     if training_rows.null_count == len(training_rows):
         problem = "is empty"
-    elif _converts_to_floats(training_rows):
+    elif converts_to_floats(training_rows):
         return
     elif not is_string(training_rows):
         problem = f"has the type {training_rows.type}"

@@ -1,131 +1,210 @@
-"""Find the features of a table that reveal its label (target leakage).
+"""Find the columns of a table that are no features: copies of the label, and row numbers.
 
-A feature determines the class if samples with equal values always have the same class. That holds
-for any feature without repeated values, so the mapping must also be one that a model can learn:
-from a few thresholds, or from a few values that each occur often.
+A measurement that happens to separate the classes, such as a petal's length, is neither.
 """
 
 from __future__ import annotations
 
 import math
-from collections import defaultdict
-from collections.abc import Iterator, Sequence
-from itertools import compress
+import re
+from collections.abc import Iterator, Mapping
 
 import numpy as np
 
-from fedscale.data.custom.table import join_first
-from fedscale.store.warning_kinds import LABEL_LEAK, tagged
+from fedscale.data.custom.labels import EncodedLabels
+from fedscale.data.custom.table import name_key
+from fedscale.data.custom.tables.column_sample import (
+    ColumnSample,
+    as_numbers,
+    is_below_chance,
+    label_distances,
+)
+from fedscale.data.custom.tables.frame import is_number_or_boolean, is_string
+from fedscale.data.custom.tables.group_columns import names_persons
+from fedscale.data.custom.tables.series import holds_times
+from fedscale.data.partition.partitioning import group_rows
 
 _MIN_SAMPLES_PER_CLASS = 5
 _MIN_VALUES_PER_INTERVAL = 5
 """The distinct values that an interval needs if a class occupies several intervals."""
-_MIN_SAMPLES_PER_VALUE = 10
-"""The mean number of samples per value from which a feature counts as categorical."""
+_MIN_ROWS = 10
+_MIN_NUMBERS = 20
+"""The distinct values from which integers may be row numbers, or a target may have a copy."""
+_MAX_SITES = 100
 _FALSE_ALARM_RATE = 0.01
-"""The probability with which some feature may be reported if the labels are random."""
+"""The probability with which some feature may be left out if the labels are random."""
+_RECORD_NUMBER = re.compile(r"(patient|subject|record|case|sample|mrn)[\W_]*(no|nr|number)?\.?")
 
 
-def leak_warnings(
-    train: np.ndarray, labels: np.ndarray, test: np.ndarray, names: Sequence[str]
-) -> Iterator[str]:
-    """Yield warnings about the features that determine the label.
+def label_copies(features: Mapping[str, np.ndarray], labels: np.ndarray) -> list[str]:
+    """Return the features that copy a label.
 
-    Args:
-        train: (N, d) the training samples.
-        labels: their class indices, or their float regression targets (N,) or (N, K).
-        test: (M, d) the test samples.
-        names: the names of the d features.
+    `labels` has class indices (N,), integer indicators (N, K), or float targets (N,) or (N, K).
     """
-    if labels.dtype.kind == "f":
-        noun = "label"
-        leaks = list(compress(names, _is_linear_in_target(train, labels)))
-    elif len(labels) < _MIN_SAMPLES_PER_CLASS * len(np.unique(labels)):
-        return
-    else:
-        noun = "class"
-        leaks = _determining_columns(train, labels, test, names)
-
-    if leaks:
-        text = f"{join_first(leaks)} alone determines the {noun}; remove it if it copies the label"
-        yield tagged(LABEL_LEAK, f"{text} or is an ID")
-    elif noun == "class" and (indicators := _class_indicators(train, labels)):
-        columns = join_first([names[index] for index in indicators])
-        text = f"{columns} together determine the class; remove them if they copy the label"
-        yield tagged(LABEL_LEAK, text)
+    find_copies = _target_copies if labels.dtype.kind == "f" else _class_copies
+    columns = labels.reshape(len(labels), -1).T
+    names = [name for column in columns for name in find_copies(features, column)]
+    if labels.dtype.kind != "f" and labels.ndim == 1:
+        names += _class_indicators(features, labels)
+    return list(dict.fromkeys(names))
 
 
-def _is_linear_in_target(train: np.ndarray, targets: np.ndarray) -> np.ndarray:
-    """Return a mask of the features that are a linear function of a regression target."""
-    if targets.ndim == 2:
-        masks = [_is_linear_in_target(train, target) for target in targets.T]
-        return np.asarray(np.any(masks, axis=0))
-    # A leaking feature's correlation, `products / norms`, is 1 up to rounding.
-    centred_features = train - train.mean(0)
-    centred_targets = targets - targets.mean()
-    norms = np.linalg.norm(centred_features, axis=0) * np.linalg.norm(centred_targets)
-    products = np.abs(centred_targets @ centred_features)
-    return np.asarray(products > 0.99999 * np.maximum(norms, 1e-30))
+def _label_values(labels: EncodedLabels, rows: np.ndarray) -> np.ndarray:
+    if labels.targets is None or labels.labels_are == "masks":
+        return np.asarray(labels.numbers[rows])
+    targets: np.ndarray = labels.targets[rows]
+    return targets if labels.labels_are == "numbers" else targets.astype(np.int64)
 
 
-def _determining_columns(
-    train: np.ndarray, labels: np.ndarray, test: np.ndarray, names: Sequence[str]
-) -> list[str]:
-    """Return the names of the columns that each determine the class."""
-    class_sizes = np.unique(labels, return_counts=True)[1].tolist()
-    if len(class_sizes) < 2:
+def _target_copies(features: Mapping[str, np.ndarray], target: np.ndarray) -> Iterator[str]:
+    """Yield the features that are a linear or strictly monotonic function of the target."""
+    order = np.argsort(target)
+    for name, values in features.items():
+        known = order[~np.isnan(values[order])]
+        x, y = values[known], target[known]
+        if len(known) < _MIN_NUMBERS or not (np.ptp(x) and np.ptp(y)):
+            continue
+        agreement = np.sign(np.diff(x)) @ np.sign(np.diff(y))
+        changes = max(np.count_nonzero(np.diff(x)), np.count_nonzero(np.diff(y)))
+        is_monotonic = abs(agreement) == changes >= _MIN_NUMBERS
+        if is_monotonic or abs(np.corrcoef(x, y)[0, 1]) > 0.99999:
+            yield name
+
+
+def _class_copies(features: Mapping[str, np.ndarray], classes: np.ndarray) -> Iterator[str]:
+    """Yield the features that have one value per class. An empty cell may be such a value."""
+    count = classes.max() + 1
+    for name, values in features.items():
+        if len(np.unique(values[: 20 * count])) > count + 1:
+            continue
+        is_known = ~np.isnan(values)
+        versions = (values, classes), (values[is_known], classes[is_known])
+        if any(_is_one_to_one(*version, len(features)) for version in versions):
+            yield name
+
+
+def _is_one_to_one(values: np.ndarray, classes: np.ndarray, candidates: int) -> bool:
+    distinct, codes = np.unique(values, return_inverse=True)
+    count = len(distinct)
+    if count < 2 or len(values) < _MIN_SAMPLES_PER_CLASS * count:
+        return False
+    pairs = np.unique(classes * count + codes)
+    is_copy = len(pairs) == count == len(np.unique(classes))
+    return is_copy and math.lgamma(count + 1) < _log_limit(classes, candidates)
+
+
+def _log_limit(classes: np.ndarray, candidates: int) -> float:
+    """Return the log of the number of mappings from which one is unlikely to fit by chance."""
+    sizes = np.bincount(classes).tolist()
+    log_orders = math.lgamma(len(classes) + 1) - sum(math.lgamma(size + 1) for size in sizes)
+    return log_orders + math.log(_FALSE_ALARM_RATE / candidates)
+
+
+def _class_indicators(features: Mapping[str, np.ndarray], classes: np.ndarray) -> list[str]:
+    """Return the features of a one-hot copy of the label, which may omit one class; else []."""
+    count = len(np.unique(classes))
+    if count < 3 or len(classes) < _MIN_SAMPLES_PER_CLASS * count:
         return []
-    # Of all orders of the labels, a feature may explain only a small share by chance.
-    log_orders = math.lgamma(len(labels) + 1) - sum(math.lgamma(size + 1) for size in class_sizes)
-    log_limit = log_orders + math.log(_FALSE_ALARM_RATE / len(names))
-    return [
-        name
-        for name, values, test_values in _columns(train, test, names)
-        if _determines_class(values, labels, test_values, len(class_sizes), log_limit)
-    ]
+    indicated = {}
+    for name, values in features.items():
+        label = classes[values.argmax()]
+        if np.array_equal(values, classes == label):
+            indicated[name] = label
+    return list(indicated) if len(set(indicated.values())) >= count - 1 else []
 
 
-def _columns(
-    train: np.ndarray, test: np.ndarray, names: Sequence[str]
-) -> Iterator[tuple[str, np.ndarray, np.ndarray]]:
-    """Yield each column's name, training values and test values, with one-hot encoding undone."""
-    features_by_column = defaultdict(list)
-    for index, name in enumerate(names):  # One-hot features are named COLUMN=CATEGORY.
-        features_by_column[name.partition("=")[0]].append(index)
-    for column, indices in features_by_column.items():
-        if len(indices) > 1 and _is_one_hot(train[:, indices]):
-            codes = np.arange(1, len(indices) + 1)
-            yield column, train[:, indices] @ codes, test[:, indices] @ codes
-        else:
-            yield from ((names[index], train[:, index], test[:, index]) for index in indices)
+def non_features(sample: ColumnSample, clients: np.ndarray | None) -> dict[str, str]:
+    """Return the columns of a table that must not be features, each with the reason."""
+    copies = label_copies(sample.values, _label_values(sample.labels, sample.rows))
+    reasons = dict.fromkeys(copies, "a copy of the label")
+    sites = _site_rows(clients)
+    for name, column in sample.columns.items():
+        if name in reasons or holds_times(name, column):
+            continue
+        if sites and _copies_clients(name, sample, clients):
+            reasons[name] = "a copy of the client"
+        elif not _has_integers(name, sample):
+            continue
+        elif sites and _numbers_site_rows(name, sample, sites):
+            reasons[name] = "each client's row numbers"
+        elif _reveals_label(name, sample, restarts=len(sites)):
+            reasons[name] = "row numbers that reveal the label"
+    return reasons
 
 
-def _is_one_hot(features: np.ndarray) -> bool:
-    return bool(np.isin(features, (0, 1)).all() and features.sum(1).max() <= 1)
+def _has_integers(name: str, sample: ColumnSample) -> bool:
+    return is_number_or_boolean(sample.columns[name]) and not (sample.values[name] % 1).any()
 
 
-def _determines_class(
-    values: np.ndarray, labels: np.ndarray, test_values: np.ndarray, classes: int, log_limit: float
-) -> bool:
-    """Return whether a feature maps to the class in a way that generalizes.
+def _site_rows(clients: np.ndarray | None) -> list[np.ndarray]:
+    """Return the rows of each site, or [] unless there are several sites that can be compared."""
+    if clients is None or clients.max() >= _MAX_SITES:
+        return []
+    sites = [rows for rows in group_rows(clients) if len(rows) >= _MIN_ROWS]
+    return sites if len(sites) > 1 else []
 
-    `log_limit` is the logarithm of the most mappings from which the right one may be chosen.
-    """
+
+def _copies_clients(name: str, sample: ColumnSample, clients: np.ndarray | None) -> bool:
+    """Return whether a column names or numbers the clients, and does not measure something."""
+    assert clients is not None
+    values = sample.values[name]
+    owners = clients[sample.rows]
+    one_per_client = np.zeros(clients.max() + 1)
+    one_per_client[owners] = values
+    if not np.array_equal(one_per_client[owners], values):
+        return False
+    distinct = np.unique(values)
+    is_code = is_string(sample.columns[name]) or (np.diff(distinct) == 1).all()
+    return bool(is_code) and len(distinct) == len(np.unique(owners))
+
+
+def _numbers_site_rows(name: str, sample: ColumnSample, sites: list[np.ndarray]) -> bool:
+    distinct = len(np.unique(sample.values[name]))
+    if distinct < _MIN_ROWS:
+        return False
+    if _RECORD_NUMBER.fullmatch(name_key(name)) and distinct >= _MIN_NUMBERS:
+        return True
+    values = as_numbers(sample.columns[name])
+    return all((np.diff(np.sort(values[rows])) == 1).all() for rows in sites)
+
+
+def _reveals_label(name: str, sample: ColumnSample, restarts: int) -> bool:
+    """Return whether integers number the rows or records, and were given in the labels' order."""
+    values = sample.values[name]
+    distinct = len(np.unique(values))
+    if distinct < _MIN_NUMBERS:
+        return False
+    is_unique = distinct == len(values)
+    if is_unique and _is_sorted(values[np.argsort(sample.rows)], restarts):
+        distances = label_distances(sample.labels, sample.rows[np.argsort(values)])
+        if is_below_chance(distances, label_distances(sample.labels, sample.rows), share=1):
+            return True
+    if sample.labels.labels_are != "classes":
+        return False
+    if not _determines_class(values, sample.labels.numbers[sample.rows], len(sample.values)):
+        return False
+    return is_unique or names_persons(name, sample.columns[name]) or sample.has_alike_rows(name)
+
+
+def _is_sorted(values: np.ndarray, restarts: int) -> bool:
+    rises = np.count_nonzero(np.diff(values) > 0)
+    return bool(min(rises, len(values) - 1 - rises) <= restarts)
+
+
+def _determines_class(values: np.ndarray, labels: np.ndarray, candidates: int) -> bool:
+    """Return whether a few thresholds divide the values into intervals of one class each."""
+    classes = np.count_nonzero(np.bincount(labels))
+    if classes < 2 or len(labels) < _MIN_SAMPLES_PER_CLASS * classes:
+        return False
     order = np.argsort(values)
     is_new_value = np.diff(values[order]) != 0
     is_new_class = np.diff(labels[order]) != 0
     if (is_new_class & ~is_new_value).any():
         return False
-
-    # Thresholds divide the sorted distinct values into intervals of one class each.
     distinct = int(is_new_value.sum()) + 1
     starts = np.flatnonzero(is_new_class[is_new_value]) + 1
     interval_sizes = np.diff(starts, prepend=0, append=distinct)
-    has_few_intervals = (
-        len(interval_sizes) == classes or interval_sizes.min() >= _MIN_VALUES_PER_INTERVAL
-    )
-    has_few_values = distinct * _MIN_SAMPLES_PER_VALUE <= len(values)
-    if not (has_few_intervals or (has_few_values and _are_mostly_known(test_values, values))):
+    if len(interval_sizes) != classes and interval_sizes.min() < _MIN_VALUES_PER_INTERVAL:
         return False
 
     # A mapping chooses the thresholds, the first class, and another class after each threshold.
@@ -133,23 +212,5 @@ def _determines_class(
     log_choices = (
         math.lgamma(distinct) - math.lgamma(thresholds + 1) - math.lgamma(distinct - thresholds)
     )
-    return log_choices + math.log(classes) + thresholds * math.log(classes - 1) < log_limit
-
-
-def _are_mostly_known(test_values: np.ndarray, values: np.ndarray) -> bool:
-    """Return False for a feature such as a patient's height, if the test set has other patients."""
-    return bool(2 * np.isin(test_values, values).sum() >= len(test_values))
-
-
-def _class_indicators(train: np.ndarray, labels: np.ndarray) -> list[int]:
-    """Return the features of a one-hot copy of the label, which may omit one class; else []."""
-    classes, sizes = np.unique(labels, return_counts=True)
-    is_one = train == 1
-    is_binary = (is_one | (train == 0)).all(0)
-    feature_by_class = {}
-    for index in np.flatnonzero(is_binary & np.isin(is_one.sum(0), sizes)).tolist():
-        label = labels[is_one[:, index].argmax()]
-        if np.array_equal(is_one[:, index], labels == label):
-            feature_by_class[label] = index
-    is_complete = len(classes) > 2 and len(feature_by_class) >= len(classes) - 1
-    return sorted(feature_by_class.values()) if is_complete else []
+    log_mappings = log_choices + math.log(classes) + thresholds * math.log(classes - 1)
+    return log_mappings < _log_limit(labels, candidates)

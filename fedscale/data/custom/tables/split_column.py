@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import re
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -11,7 +11,10 @@ import numpy as np
 
 from fedscale.data.custom.folders.split_names import names_both_splits, split_words
 from fedscale.data.custom.identities import value_columns
+from fedscale.data.custom.metadata import ReadOptions
 from fedscale.data.custom.table import (
+    SPLIT_REVISION,
+    TRAINS,
     BadDataError,
     EncodedImages,
     Info,
@@ -19,12 +22,17 @@ from fedscale.data.custom.table import (
     join_first,
     name_key,
 )
-from fedscale.data.custom.tables.chosen_columns import require_columns, without_columns
+from fedscale.data.custom.tables.chosen_columns import (
+    match_columns,
+    require_columns,
+    without_columns,
+)
 from fedscale.data.custom.tables.columns import divide_rows
-from fedscale.data.custom.tables.fold_column import HELD_OUT, count_folds, read_folds
+from fedscale.data.custom.tables.fold_column import HELD_OUT, count_folds, numbers_folds, read_folds
 from fedscale.data.custom.tables.frame import (
     MAX_CATEGORIES,
     Frame,
+    is_number_or_boolean,
     is_prose,
     is_string,
     without_dictionary,
@@ -33,6 +41,9 @@ from fedscale.data.custom.text.texts import Texts
 
 if TYPE_CHECKING:
     import pyarrow as pa
+
+_FLAG = re.compile(r"(?:is|in)_?(train|training|test|testing|val|valid|validation|holdout)(_?set)?")
+"""Matches the names of binary columns that mark a split, such as is_test."""
 
 
 def apply_split_column(
@@ -107,15 +118,75 @@ def _select(split: RawSplit, dropped: str, is_selected: np.ndarray) -> RawSplit:
     return replace(split, **{name: take(getattr(split, name)) for name in fields})
 
 
-def unstated_split_warnings(train: RawSplit) -> Iterator[str]:
-    """Warn about each column whose values are names of splits, although it divides nothing."""
-    kept = train.items._kept if isinstance(train.items, Frame) else ()
-    for name, column in value_columns(train).items():
-        if name not in kept and (values := _split_names_in(name, column)):
-            yield (
-                f"column {name} names splits ({join_first(values)}), but does not divide the "
-                f"data; set data.split_column={name}, or remove the column"
+def apply_unnamed_columns(
+    train: RawSplit, test: RawSplit | None, options: ReadOptions
+) -> tuple[RawSplit, RawSplit | None]:
+    """Use a column that states the splits or folds, although `data.split_column` does not name it.
+
+    If the data is already divided, such a column is only left out of the features.
+
+    Raises:
+        BadDataError: several columns could divide the data, or `data.folds` does not fit.
+    """
+    columns = value_columns(train)
+    for setting in (options.keep_columns, options.group_by, options.text):
+        named, _ = match_columns(setting, columns)
+        columns = {name: column for name, column in columns.items() if name not in named}
+    marks = {name: _split_marks(name, column) for name, column in columns.items()}
+    of_splits = [name for name in columns if marks[name] is not None]
+    of_folds = [name for name, column in columns.items() if numbers_folds(name, column)]
+    unused = [*of_splits, *of_folds]
+    if not unused or train.built_in:
+        return train, test
+
+    has_folds = train._fold_numbers is not None
+    if of_splits and test is None and not has_folds:
+        name = _only_column(of_splits, "splits")
+        train, test = divide_rows(name, marks[name], partial(_select, train, name))
+        note = f"the splits come from column {name}; data.exclude_columns={name} ignores it"
+        train = replace(train.with_notes(Info(note)), revision=SPLIT_REVISION)
+        test = replace(test, note="") if test else None
+    if of_folds and not has_folds and (options.folds or test is None):
+        name = _only_column(of_folds, "folds")
+        count = count_folds(value_columns(train)[name])
+        if count != options.folds:
+            raise BadDataError(
+                f"column {name} numbers {count} folds, which a random split would mix; set "
+                f"data.folds={count} to use them, or name the column in data.exclude_columns "
+                "(or in data.keep_columns if it is a feature)"
             )
+        train = replace(_with_folds(train, name, count), revision=SPLIT_REVISION)
+    if isinstance(train.items, Frame):
+        inputs = [name for name in unused if name in train.items.columns.column_names]
+        reasons = dict.fromkeys(inputs, "marks splits")
+        train = replace(train, items=train.items.leaving_out(reasons))
+    return train, test
+
+
+def _only_column(names: list[str], noun: str) -> str:
+    if len(names) > 1:
+        raise BadDataError(
+            f"several columns mark {noun} ({join_first(names)}); set data.split_column to one of "
+            "them, or name them all in data.exclude_columns to split at random"
+        )
+    return names[0]
+
+
+def _split_marks(name: str, column: pa.ChunkedArray) -> pa.ChunkedArray | None:
+    """Return each row's split if the column marks training and held-out rows, or else None."""
+    import pyarrow as pa
+    import pyarrow.compute as pc
+
+    column = without_dictionary(column)
+    if flag := _FLAG.fullmatch(name_key(name)):
+        is_binary = is_number_or_boolean(column) and set(column.unique().to_pylist()) == {0, 1}
+        sides = ("train", "test") if flag[1] in TRAINS else ("test", "train")
+        return pc.if_else(column.cast(pa.bool_()), *sides) if is_binary else None
+    names = _split_names_in(name, column)
+    if not names:
+        return None
+    words = pa.array([split_words(value)[0].split for value in names], column.type)
+    return pc.coalesce(words.take(pc.index_in(column, pa.array(names, column.type))), column)
 
 
 def _split_names_in(name: str, column: pa.ChunkedArray) -> list[str]:

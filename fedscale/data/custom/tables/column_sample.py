@@ -1,0 +1,134 @@
+"""Examine how a table's columns relate to its labels, on a sample of its rows."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from fedscale.data.checks.repeats import equal_pairs, example_rows, exceed_chance
+from fedscale.data.custom.labels import EncodedLabels
+from fedscale.data.custom.tables.frame import is_string
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+_DEVIATIONS = 5
+"""By how many standard errors a mean distance must be below chance."""
+_MAX_COMPARED_COLUMNS = 16
+_MULTIPLIER = np.uint64(0x9E3779B97F4A7C15)
+
+
+def as_numbers(column: pa.ChunkedArray) -> np.ndarray:
+    """Return a column as floats, with NaN for empty cells. Equal strings get equal numbers."""
+    import pyarrow as pa
+
+    if is_string(column):
+        column = column.combine_chunks().dictionary_encode().indices
+    elif pa.types.is_temporal(column.type):
+        column = column.cast(pa.timestamp("us"), safe=False).cast(pa.int64())
+    return np.asarray(column.cast(pa.float64(), safe=False).to_numpy(zero_copy_only=False))
+
+
+def copied_rows(columns: Mapping[str, pa.ChunkedArray], total: int) -> np.ndarray | None:
+    """Return a hash of each row if more rows are equal than chance explains, or else None."""
+    hashes = np.zeros(total, np.uint64)
+    for count, column in enumerate(columns.values(), 1):
+        hashes ^= (as_numbers(column) + 0.0).view(np.uint64)  # Adding 0 turns -0.0 into 0.0.
+        hashes ^= hashes >> np.uint64(32)
+        hashes *= _MULTIPLIER
+        if count in (4, 16, 64) and not equal_pairs(hashes):  # A few columns usually suffice.
+            return None
+    pairs = equal_pairs(hashes)
+    if not (columns and pairs):
+        return None
+    values = _sampled(columns, example_rows(total, len(columns)))
+    examples = np.column_stack(list(values.values())) + 0.0
+    return hashes if exceed_chance(pairs, total, examples) else None
+
+
+def _sampled(columns: Mapping[str, pa.ChunkedArray], rows: np.ndarray) -> dict[str, np.ndarray]:
+    return {name: as_numbers(column.take(rows)) for name, column in columns.items()}
+
+
+def is_below_chance(distances: np.ndarray, by_chance: np.ndarray, share: float) -> bool:
+    """Return whether the mean distance is significantly below chance, and below a `share` of it."""
+    if not (len(distances) and len(by_chance)):
+        return False
+    standard_error = by_chance.std() / math.sqrt(len(distances))
+    limit = min(share * by_chance.mean(), by_chance.mean() - _DEVIATIONS * standard_error)
+    return bool(distances.mean() < limit)
+
+
+def label_distances(labels: EncodedLabels, rows: np.ndarray) -> np.ndarray:
+    """Return how much the labels of consecutive `rows` differ."""
+    steps = np.abs(np.diff(labels.numbers[rows]))
+    are_ordered = labels.labels_are == "numbers"  # The classes are quantile bins.
+    return np.asarray(steps if are_ordered else steps > 0)
+
+
+@dataclass(frozen=True)
+class ColumnSample:
+    """Some rows of a table, in random order.
+
+    Attributes:
+        columns: the whole feature columns.
+        labels: the labels of all rows.
+        rows: the numbers of the sampled rows.
+        values: each feature's values in those rows.
+    """
+
+    columns: Mapping[str, pa.ChunkedArray]
+    labels: EncodedLabels
+    rows: np.ndarray
+    values: dict[str, np.ndarray]
+
+    @staticmethod
+    def of(
+        columns: Mapping[str, pa.ChunkedArray],
+        labels: EncodedLabels,
+        total: int,
+        copies: np.ndarray | None,
+    ) -> ColumnSample:
+        """Sample distinct rows, because `copies` would make every column look like an ID."""
+        rows = example_rows(total, len(columns))
+        if copies is not None:
+            _, first = np.unique(copies[rows], return_index=True)
+            rows = rows[np.sort(first)]
+        return ColumnSample(columns, labels, rows, _sampled(columns, rows))
+
+    def distances(self, values: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+        """Return the label distances of rows with equal `values`, adjacent ones, and any ones."""
+        order = _sorting_order(values)
+        is_same = np.diff(values[order]) == 0
+        by_value = label_distances(self.labels, self.rows[order])
+        return by_value[is_same], by_value[~is_same], label_distances(self.labels, self.rows)
+
+    def has_alike_rows(self, name: str) -> bool:
+        """Return whether rows with one value of `name` agree in most other numeric features.
+
+        The comparison is with rows of adjacent values, which agree as well for a measurement.
+        """
+        order = _sorting_order(self.values[name])
+        is_same = np.diff(self.values[name][order]) == 0
+        others = self._numeric(other for other in self.values if other != name)
+        if not others or is_same.all() or not is_same.any():
+            return False
+        agreeing = 0
+        for other in others:
+            steps = np.nan_to_num(np.abs(np.diff(self.values[other][order])))
+            agreeing += steps[is_same].mean() < steps[~is_same].mean() / 2
+        return bool(2 * agreeing >= len(others))
+
+    def _numeric(self, names: Iterable[str]) -> list[str]:
+        numeric = [name for name in names if not is_string(self.columns[name])]
+        return numeric[:_MAX_COMPARED_COLUMNS]
+
+
+def _sorting_order(values: np.ndarray) -> np.ndarray:
+    """Return the indices that sort the known values, with ties in their given order."""
+    order = np.argsort(values, kind="stable")
+    return order[: np.count_nonzero(~np.isnan(values))]
