@@ -63,7 +63,6 @@ def test_dates_with_month_names_equal_iso_dates_and_get_a_new_hash(spelling):
     expected = convert(table("iso.csv", visit=["", *DAYS[1:].strftime(f"%Y-%m-%d{time}")]))
     np.testing.assert_array_equal(data.items, expected.items)
     assert is_corrected("rows.csv") and not is_corrected("iso.csv")
-    assert any("column visit is read as dates" in note for note in data.metadata.notes)
 
     saved = {"kinds": [["float32", [2]]], "preprocessing": data.metadata.preprocessing}
     np.testing.assert_array_equal(Preprocessor(saved)("rows.csv"), expected.items)

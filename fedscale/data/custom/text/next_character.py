@@ -87,18 +87,6 @@ def are_windows(x: Sequence[Any], y: Sequence[Any]) -> bool:
     return " " in y or 2 * continued >= len(x)
 
 
-def overlap_warning(texts: Iterable[str], labels: np.ndarray) -> tuple[str, ...]:
-    """Return a warning if a text classification dataset seems to hold next-character samples."""
-    y = labels[:_INSPECTED_ROWS].tolist()
-    if not are_windows(list(islice(texts, len(y))), y):
-        return ()
-    text = (
-        "the texts are overlapping windows, so a random test set repeats the training text; save "
-        "the client, window and next character as a CSV or LEAF file to have them joined"
-    )
-    return (tagged(TEST_OVERLAP, text),)
-
-
 def refuse_random_split(texts: Iterable[str], labels: np.ndarray) -> None:
     """Raise a BadDataError if texts that would be split at random are next-character samples."""
     y = labels[:_INSPECTED_ROWS].tolist()
