@@ -17,7 +17,7 @@ from fedscale.config import ConfigError, RunConfig
 from fedscale.config.exits import exit_as_error
 from fedscale.core.lazy import with_float32_default
 from fedscale.core.payload import ClientStats
-from fedscale.data import catalogue
+from fedscale.data import catalogue, image_hashes
 from fedscale.data.catalogue import Dataset, Split
 from fedscale.data.checks import image_range
 from fedscale.data.custom import loading
@@ -31,6 +31,7 @@ from fedscale.engine.warm_start.inherited_weights import (
 )
 from fedscale.models.problem import Problem
 from fedscale.models.saved_weights import SavedWeights
+from fedscale.store.history.images import ImageSettings
 from fedscale.store.io import files
 from fedscale.tasks.regression import Regression
 from fedscale.updates.transform import active_transforms, is_faulty, transforms
@@ -116,6 +117,9 @@ def _load_in_format(run: RunConfig, input_format: InputFormat) -> Problem:
     image_range.report_rescaling(run, dataset)
     grey = input_format.get("grey", True) and _is_grey(run, dataset)
     public = load_public_dataset(run, dataset, grey)
+    data = run.data
+    images = ImageSettings(data.name, data.train_size, data.test_size, data.client_splits.public)
+    dataset = replace(dataset, _images_sha256=image_hashes.of_run(images))
     problem = Problem(dataset, weights, grey, model_files, public, (), tuple(format_warnings))
     return run.backbone._in_class_order(problem)
 
