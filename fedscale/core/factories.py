@@ -31,7 +31,7 @@ SETTING_TYPES: dict[str, Any] = {
     "str": str,
 }
 """Maps each supported type name to the Pydantic annotation that validates its values."""
-RESERVED = {"name", "code", "weights", "sha256"}
+RESERVED = {"name", "code", "sha256"}
 """Setting names that have a special meaning in stored results and run IDs."""
 _FUNCTION_NAME = "{}"
 """The placeholder in a `denied` reason that `unsettable_reason` replaces by the function's name."""
@@ -46,7 +46,7 @@ class CallableComponent(Part):
     asks: ClassVar[tuple[str, ...]] = ()
     """Names of the settings that are passed to the function as keyword arguments."""
     loose: ClassVar[frozenset[str]] = frozenset()
-    """Settings accepted through `**kwargs`: passed and recorded only if set explicitly."""
+    """Settings that are passed and recorded only if set explicitly, such as those of `**kwargs`."""
     denied: ClassVar[Mapping[str, str]] = {}
     """Maps each optional parameter that cannot be a setting to the reason."""
 
@@ -84,7 +84,11 @@ def _new_class(
 
 
 def component_from_callable(
-    kind: type[CallableComponent], make: Callable[..., Any], filled: tuple[str, ...], **more: Any
+    kind: type[CallableComponent],
+    make: Callable[..., Any],
+    filled: tuple[str, ...],
+    option_types: Mapping[str, Any] | None = None,
+    **more: Any,
 ) -> type[Any]:
     """Create a component class that exposes a callable's optional parameters as settings.
 
@@ -92,6 +96,8 @@ def component_from_callable(
         kind: the base class, which calls `make`.
         make: the user's function or class.
         filled: the parameters that fedscale supplies itself.
+        option_types: the annotations of settings whose default does not tell their type. Such a
+            setting may also be a required parameter, or one of the class's `derived` settings.
         more: extra class attributes.
     """
     declared = parameters(make)
@@ -102,13 +108,21 @@ def component_from_callable(
         if name not in declared
     }
     settings, denied = _choose_settings(kind, {**declared, **forwarded}, filled)
+    without_default = set()
+    for name, annotation in (option_types or {}).items():
+        if name in settings:
+            settings[name] = annotation, settings[name][1]
+        elif name not in filled and not _is_reserved(kind, name):
+            settings[name] = annotation, ""
+            without_default.add(name)
+            denied.pop(name, None)
     inner = make.func if isinstance(make, partial) else make
     # Pydantic makes a field of each annotated name, as if the class body said `width: int = 16`.
     namespace = {
         "__annotations__": {name: annotation for name, (annotation, _) in settings.items()},
         **{name: default for name, (_, default) in settings.items()},
-        "asks": tuple(settings),
-        "loose": frozenset(forwarded) & settings.keys(),
+        "asks": tuple(name for name in settings if name not in more.get("derived", ())),
+        "loose": frozenset([*forwarded, *without_default]) & settings.keys(),
         "denied": denied,
         **more,
     }
@@ -124,8 +138,6 @@ def _choose_settings(
 
     Return {name: (type, default)} for the settings, and {name: reason} for the others.
     """
-    # A setting must not hide an attribute of the base class.
-    taken = {*RESERVED, *base_class.model_fields, *dir(base_class), *reserved_names(base_class)}
     settings: dict[str, Any] = {}
     denial_reasons: dict[str, str] = {}
     for name, parameter in candidates.items():
@@ -133,8 +145,7 @@ def _choose_settings(
         is_positional_only = parameter.kind is parameter.POSITIONAL_ONLY
         if name in supplied_names or is_required or is_positional_only:
             continue
-        has_pydantic_prefix = name.startswith(("_", "model_"))
-        if name in taken or has_pydantic_prefix:
+        if _is_reserved(base_class, name):
             denial_reasons[name] = f"is a reserved name; rename this parameter of {_FUNCTION_NAME}"
         elif (setting := _type_and_default(parameter)) is None:
             default = getattr(parameter.default, "__name__", repr(parameter.default))
@@ -145,6 +156,14 @@ def _choose_settings(
         else:
             settings[name] = setting
     return settings, denial_reasons
+
+
+def _is_reserved(base_class: type[CallableComponent], name: str) -> bool:
+    """Return whether a setting of this name would hide an attribute, or has a special meaning."""
+    has_pydantic_prefix = name.startswith(("_", "model_"))
+    is_weights_file = name == "weights" and base_class.slot == "backbone"
+    taken = {*RESERVED, *base_class.model_fields, *dir(base_class), *reserved_names(base_class)}
+    return has_pydantic_prefix or is_weights_file or name in taken
 
 
 def unsettable_reason(kind: type[Part], name: str) -> str:
@@ -164,8 +183,8 @@ def unsettable_reason(kind: type[Part], name: str) -> str:
 def uses_function_default(part: Part, name: str) -> bool:
     """Return whether the argument `name` should be omitted when calling the user's function.
 
-    This is the case for an option that the function accepts only through `**kwargs` and that the
-    user has not set. `part` is the component that wraps the function.
+    This is the case for one of the `loose` settings that the user has not set. `part` is the
+    component that wraps the function.
     """
     if not isinstance(part, CallableComponent):
         return False

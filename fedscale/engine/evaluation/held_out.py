@@ -161,7 +161,7 @@ class HeldOutEvaluator:
         If a value is 0 or not finite, the second result tells whether it is undefined, and why.
         """
         task = self.run.task
-        metric = self.run.metric
+        metric = self.run.metric._for_classes(self.dataset.class_names)
         # Regression standardizes its targets, but the metric gets them on their original scale.
         unit = task.unit(self.dataset)  # their mean and standard deviation, or None if unscaled
         targets = task.in_unit(labels.numpy(), unit)

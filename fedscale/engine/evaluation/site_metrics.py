@@ -205,7 +205,7 @@ def metric_by_site(
     has_state: bool = False,
 ) -> SiteScores:
     """Compute the run's additional metric on consecutive parts of `rows` with the given `sizes`."""
-    metric = context.run.metric
+    metric = context.run.metric._for_classes(context.problem.dataset.class_names)
     target_type = context.run.task.target_type
     function = None
     if target_type == "multiclass" and labels.ndim == 1 and outputs.shape[1] > 1:

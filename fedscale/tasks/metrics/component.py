@@ -13,16 +13,17 @@ from __future__ import annotations
 
 import sys
 import traceback
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Callable, Mapping, Sequence, Set
 from functools import lru_cache, partial
 from types import FunctionType
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Literal
 
 import numpy as np
 
 from fedscale.core.factories import CallableComponent, component_from_callable, parameters
 from fedscale.core.part import ConfigError, Part, RunSettings
 from fedscale.tasks.measures import check_direction
+from fedscale.tasks.metrics import options
 from fedscale.tasks.metrics.by_site import SiteMetric, macro_f1, vectorized
 from fedscale.tasks.metrics.inputs import (
     INPUTS,
@@ -36,6 +37,9 @@ _USE_TENSORS = (
     "a metric function gets NumPy arrays, but torchmetrics needs tensors; use a function "
     "such as def score(labels, probs): return metric(torch.tensor(probs), torch.tensor(labels))"
 )
+_BY_VALUE = "labels_as"
+"""The derived setting of a scikit-learn metric for which numeric labels and class indices give
+different results. It is then "values", which enters the run ID."""
 _RowMetric = Callable[[np.ndarray], dict[str, float]]
 
 
@@ -119,6 +123,18 @@ class Metric(Part):
         """Return a function that measures many sites at once, if any. Regression has 0 classes."""
         return None
 
+    def _for_classes(self, names: Sequence[str]) -> Metric:
+        """Return the metric for a dataset whose class indices stand for these names."""
+        return self
+
+    def _for_labels(self, names: Sequence[str]) -> Metric:
+        """Return the metric of a run that predicts one of these classes for each sample.
+
+        Raises:
+            ValueError: An option names no class, or it is unclear which class is the positive one.
+        """
+        return self
+
     @classmethod
     def class_for(cls, found: Any) -> type[Part] | None:
         """Return a `Metric` subclass that wraps `found` if it is a function; otherwise None."""
@@ -195,8 +211,17 @@ def _wrap_function(function: Any) -> type[Metric]:
     # This creates a subclass of the adapter with the two class attributes below. The function's
     # optional parameters become its settings, except those that `measure` supplies itself.
     supplied = (*names[:2], "logits")
+    further = {name: value for name, value in parameters(function).items() if name not in INPUTS}
+    option_types = options.option_types(further, _is_sklearn(function))
+    derived = (_BY_VALUE,) if _is_sklearn(function) else ()
     wrapper: type[Metric] = component_from_callable(
-        adapter, function, supplied, columns=(inner.__name__,), greater_is_better=declared
+        adapter,
+        function,
+        supplied,
+        option_types | dict.fromkeys(derived, Literal["", "values"]),
+        columns=(inner.__name__,),
+        greater_is_better=declared,
+        derived=derived,
     )
     return wrapper
 
@@ -206,6 +231,8 @@ class _Function(CallableComponent, Metric):
 
     # `CallableComponent` provides `source`, a tuple whose only item is the user's function, and
     # `options`, the keyword arguments that the user's settings give to that function.
+
+    _class_names: tuple[str, ...] = ()
 
     def check(self, run: RunSettings) -> None:
         super().check(run)
@@ -217,10 +244,105 @@ class _Function(CallableComponent, Metric):
                 f"the function {self.columns[0]} does not compare labels with predictions; choose "
                 "a metric that does, such as sklearn.metrics:roc_auc_score"
             )
+        for name in self.loose - self.model_fields_set:
+            parameter = parameters(function).get(name)
+            if parameter and parameter.default is parameter.empty:
+                raise ValueError(
+                    f"{self.as_setting}: this function has no default for {name}; set "
+                    f"metric.{name}=VALUE"
+                )
+
+    @property
+    def _is_by_value(self) -> bool:
+        return _BY_VALUE in self.derived and bool(getattr(self, _BY_VALUE))
+
+    @property
+    def _computes_with_labels(self) -> bool:
+        """Whether this is a regression metric, such as the mean absolute error of ratings."""
+        return str(_unwrap(self.source[0]).__module__).endswith("_regression")
+
+    @property
+    def _given_options(self) -> dict[str, Any]:
+        """The keyword arguments of a `functools.partial`, and those of the settings."""
+        return {**getattr(self.source[0], "keywords", {}), **self.options}
+
+    def _for_classes(self, names: Sequence[str]) -> Metric:
+        if not _is_sklearn(self.source[0]):
+            return self
+        bound = self.model_copy()
+        bound._class_names = tuple(names)
+        return bound
+
+    def _for_labels(self, names: Sequence[str]) -> Metric:
+        if not _is_sklearn(self.source[0]):
+            return self
+        self._check_positive_class(names)
+        values = options.class_values(names)
+        by_value = self._label_options(names, by_value=True)
+        differs = False
+        if values is not None and not np.array_equal(values, np.arange(len(names))):
+            given = self._given_options
+            has_other_indices = any(
+                not np.array_equal(given[name], index) for name, index in by_value.items()
+            )
+            differs = has_other_indices or self._computes_with_labels
+        if differs == self._is_by_value:
+            return self
+        marked = self.model_copy(update={_BY_VALUE: "values" if differs else ""})
+        if not differs:
+            marked.model_fields_set.discard(_BY_VALUE)
+        return marked
+
+    def _has_positive_class(self, num_classes: int) -> bool:
+        given = self._given_options
+        is_averaged = given.get("average", "binary") != "binary"
+        ignores_option = is_averaged and self.columns[0] not in SKLEARN_SCORE_METRICS
+        return num_classes == 2 and given.get("pos_label") is not None and not ignores_option
+
+    def _check_positive_class(self, names: Sequence[str]) -> None:
+        """Refuse scikit-learn's default `pos_label`, 1, if that is not a label of the data."""
+        keywords = getattr(self.source[0], "keywords", {})
+        is_stated = "pos_label" in {*self.model_fields_set, *keywords}
+        if is_stated or not self._has_positive_class(len(names)):
+            return
+        values = options.class_values(names)
+        if options.has_plain_positive_class(names) or (values is not None and 1 in values):
+            return
+        raise ValueError(
+            f"{self.as_setting}: it is unclear which class is the positive one; set "
+            f"metric.pos_label={names[0][:40]} or metric.pos_label={names[1][:40]}"
+        )
+
+    def _label_options(self, names: Sequence[str], by_value: bool) -> dict[str, Any]:
+        """Return the options that name classes, with class indices in place of the labels."""
+        given = self._given_options
+        index_of = partial(options.class_index, names=names, by_value=by_value)
+        indices: dict[str, Any] = {}
+        if self._has_positive_class(len(names)):
+            indices["pos_label"] = index_of("pos_label", given["pos_label"])
+        if given.get("labels") is not None:
+            listed = options.listed_labels(given["labels"])
+            indices["labels"] = [index_of("labels", label) for label in listed]
+        return indices
+
+    @property
+    def _call_options(self) -> dict[str, Any]:
+        """The keyword arguments of each call."""
+        if not _is_sklearn(self.source[0]):
+            return self.options
+        # A setting holds NaN as a text.
+        given = {name: np.nan if value == "nan" else value for name, value in self.options.items()}
+        if not self._class_names:
+            return given
+        return given | self._label_options(self._class_names, self._is_by_value)
 
     def _arguments(self, labels: np.ndarray, logits: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Return the function's first two arguments."""
-        return labels, predictions(labels, logits)
+        predicted = predictions(labels, logits)
+        if self._is_by_value and self._computes_with_labels and self._class_names:
+            values = np.array(self._class_names, float)
+            return values[labels], values[predicted]
+        return labels, predicted
 
     def _extra_arguments(self, labels: np.ndarray, logits: np.ndarray) -> dict[str, np.ndarray]:
         (function,) = self.source
@@ -236,7 +358,7 @@ class _Function(CallableComponent, Metric):
         (function,) = self.source
         extra = self._extra_arguments(labels, logits)
         try:
-            value = function(*self._arguments(labels, logits), **extra, **self.options)
+            value = function(*self._arguments(labels, logits), **extra, **self._call_options)
         except (AttributeError, TypeError, ValueError) as error:
             if _has_passed_arrays_to_torchmetrics(error):
                 raise ValueError(_USE_TENSORS) from error
@@ -247,7 +369,7 @@ class _Function(CallableComponent, Metric):
         # All samples are converted together, because a few regression targets can look binary.
         first, second = self._arguments(labels, logits)
         extra = self._extra_arguments(labels, logits)
-        function = partial(self.source[0], **self.options)
+        function = partial(self.source[0], **self._call_options)
 
         def measure(rows: np.ndarray) -> dict[str, float]:
             selected = {name: values[rows] for name, values in extra.items()}
@@ -263,10 +385,10 @@ class _Function(CallableComponent, Metric):
         if original is None or inner is not original:
             return None
         defaults = parameters(inner)
-        options = getattr(function, "keywords", {}) | self.options
+        given = getattr(function, "keywords", {}) | self._call_options
         changed = {
             name: value
-            for name, value in options.items()
+            for name, value in given.items()
             if repr(value) != repr(defaults[name].default)
         }
         return vectorized(inner.__name__, changed, num_classes)
@@ -300,7 +422,7 @@ class _SklearnScoreFunction(_Function):
         # `call_sklearn` adapts the scores to options such as `average`, so it needs the values of
         # all options, including those that are left at their defaults.
         defaults = {key: value.default for key, value in list(parameters(function).items())[2:]}
-        return {name: call_sklearn(function, name, labels, logits, defaults | self.options)}
+        return {name: call_sklearn(function, name, labels, logits, defaults | self._call_options)}
 
     def _on_rows(self, labels: np.ndarray, logits: np.ndarray) -> _RowMetric:
         return Metric._on_rows(self, labels, logits)
