@@ -160,11 +160,25 @@ def test_folds_are_listed_like_seeds(plan_of, sweep, text, folds):
         assert {run.data.fold for run, own in plan.grid if own == label} == folds
 
 
-def test_the_number_of_folds_alone_gets_a_warning(plan_of):
-    warning = "warning: data.folds=5 tests only fold 0; add data.fold=0-4 to test all folds"
-    assert warning in plan_of("fedavg data.folds=5").notes
-    for folds in ("0", "0-4"):
-        assert not plan_of(f"fedavg data.folds=5 data.fold={folds}").notes
+@pytest.mark.parametrize("sweep", ["fedavg", "dfrost_eps merge.epsilon=0.1"])
+def test_the_number_of_folds_alone_tests_every_fold(plan_of, sweep):
+    implied = plan_of(f"{sweep} data.folds=3")
+    stated = plan_of(f"{sweep} data.folds=3 data.fold=0-2")
+    assert [run.run_id for run, _ in implied.grid] == [run.run_id for run, _ in stated.grid]
+    assert implied.notes == stated.notes
+    assert {run.data.fold for run, _ in plan_of(f"{sweep} data.folds=3 data.fold=0").grid} == {0}
+
+
+def test_each_number_of_folds_gets_its_own_folds(plan_of):
+    folds = {run.data._fold for run, _ in plan_of("fedavg data.folds=0,2,3").grid}
+    assert folds == {(0, 0), (2, 0), (2, 1), (3, 0), (3, 1), (3, 2)}
+
+
+def test_a_search_must_choose_its_fold(plan_of):
+    search = "fedavg data.folds=3 local.lr=0.01..1"
+    assert "a search would use only one fold" in plan_of(f"{search} --search optuna")
+    assert plan_of(f"{search} data.fold=0 --search optuna").base.data.folds == 3
+    assert {run.data.fold for run, _ in plan_of(f"{search} --tune 16").grid} == {0, 1, 2}
 
 
 class Rotated(fs.Data):

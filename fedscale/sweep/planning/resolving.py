@@ -21,7 +21,7 @@ from fedscale.core.containers.mappings import without
 from fedscale.core.folds import FOLD, FOLDS
 from fedscale.sweep.axes import Space
 from fedscale.sweep.output.counting import counted
-from fedscale.sweep.planning import comparability, sources
+from fedscale.sweep.planning import comparability, fold_axis, sources
 from fedscale.sweep.planning.request import Point, Request
 from fedscale.sweep.planning.settings_check import SettingsCheck
 from fedscale.sweep.planning.spec import SweepSpec
@@ -69,7 +69,6 @@ def _resolve_grid(sweep: SweepSpec, request: Request, points: Sequence[Point]) -
     without_baselines = [run for run, label in runs if not label]
     notes += comparability.replaced_component_notes(runs)
     notes += comparability.data_mismatch_notes(without_baselines, sweep.axes)
-    notes += _single_fold_notes(request, without_baselines, _user_keys(sweep, request))
     notes += _seed_count_hint(request)
     return _Resolved(base, runs, tuple(notes), None, distinct.swept_references)
 
@@ -80,6 +79,7 @@ def _resolve_search(sweep: SweepSpec, request: Request, baselines: Sequence[Poin
     Each trial creates its own runs later, by applying sampled values to the base configuration of
     a method.
     """
+    fold_axis.check_search(sweep, request)
     configs = TrialConfigs(sweep, request)
     base_by_method = configs.bases
     # Otherwise, a front of accuracy against cost would mainly show that longer training helps.
@@ -133,6 +133,8 @@ def planned_points(sweep: SweepSpec, request: Request) -> list[Point]:
     """Return the baselines and, unless a search chooses them, the points of the grid."""
     baselines = sweep.reference_points()
     points = sweep.points(request.scale) if request.search == "grid" else []
+    if request.search == "grid":
+        points = fold_axis.on_all_folds(sweep, request, points)
     # A custom partition may have a setting `fold` of its own, without any cross-validation.
     if (
         baselines
@@ -265,20 +267,6 @@ def _ignored_case_notes(sweep: SweepSpec, base: RunConfig, explicit: Collection[
     note = f"a search ignores the cases ({', '.join(cases)})"
     defaults = ", ".join(f"{key}={settings[key]}" for key in keys if key in settings)
     return [f"{note} and uses {defaults}" if defaults else note]
-
-
-def _single_fold_notes(
-    request: Request, runs: Sequence[RunConfig], explicit: Collection[str]
-) -> list[str]:
-    """Return a warning if the user has set the number of folds, but has chosen none of them."""
-    splits = {run.data._fold for run in runs}
-    if FOLD in explicit or any(split.fold for split in splits):
-        return []
-    notes = []
-    for folds in sorted(split.folds for split in splits if split.folds):
-        remedy = f"{FOLD}=0-{folds - 1}" if request.typed else f"grid={{{FOLD!r}: range({folds})}}"
-        notes.append(f"warning: {FOLDS}={folds} tests only fold 0; add {remedy} to test all folds")
-    return notes
 
 
 def _seed_count_hint(request: Request) -> list[str]:
