@@ -98,10 +98,10 @@ class FeatureStatistics:
     @property
     def in_scale(self) -> bool:
         """Whether all features have magnitudes suitable for training without standardization."""
-        varies = ~self.binary & (self.std > 0)
-        root_mean_square = np.hypot(self.mean, self.std)
-        out_of_scale = (root_mean_square > LARGE) | (self.most < SMALL)
-        return not (varies & out_of_scale).any()
+        is_large = np.hypot(self.mean, self.std) > LARGE
+        # A small constant is harmless, whereas a large one dominates every gradient.
+        is_small = (self.most < SMALL) & (self.std > 0)
+        return not (is_large | is_small).any()
 
     def scale(self) -> Scale:
         """Return the transform that gives these features zero mean and unit variance.
