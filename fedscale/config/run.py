@@ -33,6 +33,7 @@ from fedscale.config.named_data import check_default_task, suited_to_data, witho
 from fedscale.config.needs import check_needs
 from fedscale.config.optional_slots import switch_optional_slots, without_unsupported_additions
 from fedscale.config.personalization import is_personalized
+from fedscale.config.run_defaults import with_run_defaults
 from fedscale.config.run_id_keys import keys_outside_run_id
 from fedscale.config.settings import (
     ConfigError,
@@ -50,6 +51,7 @@ from fedscale.config.slots import (
     check_columns,
     component_settings,
     fill_slot,
+    metric_for_labels,
     reconcile_task_and_data,
     requested_task,
     resolve_component,
@@ -64,6 +66,7 @@ from fedscale.core.keys import ALWAYS_CONNECTED, selector_key
 from fedscale.core.keys import LATER as NEUTRAL_VALUES
 from fedscale.core.part import Part, overrides_hook
 from fedscale.data.base import Data
+from fedscale.data.checks.image_range import with_default_range
 from fedscale.heads.base import Head
 from fedscale.identity.portable import PortableModel
 from fedscale.local.base import Local
@@ -443,12 +446,16 @@ def _compatible_components(fields: Mapping[str, Any]) -> dict[str, Any]:
     # The task and the data must agree on whether the labels are classes, numbers or masks.
     task, data = reconcile_task_and_data(parts["task"], parts["data"])
     data = data._for_run(stops_early=parts.get("early_stopping") is not None)
+    if parts.get("warm_start") is None:  # A saved model brings its own range of images.
+        data = with_default_range(data, parts["backbone"])
     # Unless the user has chosen how prompts are initialized, they get the model's default.
     prompts = parts["prompts"].suited(parts["backbone"])
     # A graph that refers to clients by name looks those names up in the dataset.
     graph = parts["graph"]._for_data(data)
     parts |= {"task": task, "data": data, "prompts": prompts, "graph": graph}
+    parts = with_run_defaults(parts)
     parts["merge"] = labelled_merge(parts)
+    parts["metric"] = metric_for_labels(parts["metric"], task, data)
     return with_classifier_corrections(parts)
 
 

@@ -103,6 +103,7 @@ LATER: dict[str, Any] = {
     "regime.clients_per_round": 0,
     "regime.mix_after": "instance",
     "server.follow_schedule": False,
+    "task.pooled_variance": False,
     "warm_start.head": "saved",
 }
 """Settings that a stored run may lack, each with its neutral value, at which it has no effect.
@@ -127,6 +128,7 @@ ONLY_FOR: dict[str, tuple[str, ...]] = {
     "regime.clients_per_round": ("gossip", "server"),
     "regime.mix_after": ("cstc", "gossip", "pdfl", "sdfl", "ssdfl", "stc", "tthf"),
     "server.follow_schedule": ("sgd",),
+    "task.pooled_variance": ("numbers",),
 }
 """The keys of `LATER` that only some components have, each with the names of those components.
 

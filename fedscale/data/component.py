@@ -26,7 +26,7 @@ from fedscale.core import seeds
 from fedscale.core.containers.mappings import without
 from fedscale.core.introspection.signatures import own_annotations
 from fedscale.core.part import Part, RunSettings
-from fedscale.data import catalogue, stored_runs
+from fedscale.data import catalogue, image_hashes, stored_runs
 from fedscale.data.builtin import synthetic
 from fedscale.data.checks import image_range, sample_checks, setting_checks
 from fedscale.data.checks.run_overlap import with_overlap_warnings
@@ -182,7 +182,8 @@ class Data(Part):
     """Feature scaling. `standard` gives each numeric feature zero mean and unit variance on the
     training set; `auto` does so if the values are very large or very small. `center` subtracts the
     mean training image from images. `keep` gives a model images in their original range, or image
-    files from 0 to 1, instead of from −1 to 1."""
+    files from 0 to 1, instead of from −1 to 1; `auto` does so if your own model gets arrays in
+    [0, 1]."""
     clients: Annotated[int, Field(ge=1, le=10**6)] = 50
     """Number of clients that participate in training."""
     train_size: Annotated[int, Field(ge=0, le=10**9)] = 0
@@ -698,7 +699,7 @@ class Data(Part):
         if self.scale == "center":
             return dataset._centered()
         if self.scale == "keep":
-            return replace(dataset, _kept_range=image_range.original_range(dataset))
+            return replace(dataset, _kept_range=image_range.kept_range(self, dataset))
         return dataset.standardised() if self.scale == "standard" else dataset
 
     def _load_unprocessed(self) -> catalogue.Dataset:
@@ -715,7 +716,7 @@ class Data(Part):
                 self.client_splits._test_names,
                 _omits_drawn_test_set=self._omits_drawn_test_set,
             )
-        built_in_images = catalogue.load(self.name, self.train_size, self.test_size)
+        built_in_images = image_hashes.load(self.name, self.train_size, self.test_size)
         image_size = self.read_options.side
         return built_in_images.resized(image_size) if image_size else built_in_images
 

@@ -183,6 +183,10 @@ class Task(Part):
         """
         return scores
 
+    def _test_scores(self, scores: np.ndarray, labels: np.ndarray, data: Any) -> np.ndarray:
+        """Return `final_scores` on the global test set. A built-in task may use the `Dataset`."""
+        return self.final_scores(scores, labels)
+
     def pooled_measures(self, scores: np.ndarray) -> dict[str, np.ndarray]:
         """Return metrics that pool the results of `scores` (models, samples, …), such as mean IoU.
 

@@ -35,6 +35,10 @@ class Regression(Task):
     target_type: ClassVar[str] = "continuous"
 
     measures: Literal["r2 rmse"] = "r2 rmse"
+    pooled_variance: bool = False
+    """Where the targets vary much less within a fold than overall, divide each fold's squared error
+    by the variance of all folds. The folds' mean R² is then that of all predictions together.
+    Unless set, this is chosen whenever there is such a fold."""
 
     def outputs(self, data: Any) -> int:
         """Return the number of targets per sample."""
@@ -72,6 +76,23 @@ class Regression(Task):
         by_target: np.ndarray = 1 + scores / labels.var(axis=0, dtype=np.float64)
         return by_target.mean(-1) if labels.ndim == 2 else by_target
 
+    def _test_scores(self, scores: np.ndarray, labels: np.ndarray, data: Any) -> np.ndarray:
+        if not self._pools_variance(data):
+            return self.final_scores(scores, labels)
+        # `final_scores` divides by the variance of these labels.
+        own_variance = data.test.targets.var(axis=0, dtype=np.float64)
+        return self.final_scores(scores * own_variance / data._pooled_variance, labels)
+
+    def _pools_variance(self, data: Any) -> bool:
+        has_narrow_folds = getattr(data, "_pooled_variance", None) is not None
+        return self.pooled_variance and has_narrow_folds
+
+    def _test_variance(self, data: Any) -> Any:
+        """Return the variance by which R² divides, for each target and in its original unit."""
+        if self._pools_variance(data):
+            return data._pooled_variance
+        return data.test.targets.var(axis=0, dtype=np.float64)
+
     def _sample_measures(self, scores: np.ndarray, data: Any) -> dict[str, np.ndarray]:
         measures = self.pooled_measures(scores)
         variance = getattr(data, "_pooled_variance", None)
@@ -102,7 +123,7 @@ class Regression(Task):
         measures = {"rmse": rmse.mean(-1)}
         if type(self).scores is not Regression.scores:  # The errors may not be squared ones.
             return measures
-        r2 = 1 - rmse**2 / data.test.targets.var(axis=0, dtype=np.float64)
+        r2 = 1 - rmse**2 / self._test_variance(data)
         for metric, values in (("r2", r2), ("rmse", rmse)):
             columns = target_columns(metric, data.preprocessing, count=values.shape[1])
             measures.update(zip(columns, values.T, strict=False))
@@ -115,6 +136,8 @@ class Regression(Task):
         if _has_several_targets(data):  # Their mean R² does not determine their mean RMSE.
             return {}
         # `scores` holds each client's R², so (1 − R²) · variance is its standardized squared error.
+        if self._pools_variance(data):
+            return {"rmse": np.sqrt((1 - scores) * data._pooled_variance)}
         variance = self.targets(data.test, data).var(dtype=np.float64)
         deviation = self.unit(data)[1]
         return {"rmse": deviation * np.sqrt((1 - scores) * variance)}

@@ -96,7 +96,9 @@ class GlobalTestEvaluator:
     def score(self, model: Models) -> float:
         """Return the task's main metric for a single model."""
         raw_scores, _ = model.score(self.tests.inputs, self.tests.labels)
-        scores = self.run.task.final_scores(raw_scores.numpy(), self.all_labels.numpy())
+        scores = self.run.task._test_scores(
+            raw_scores.numpy(), self.all_labels.numpy(), self.dataset
+        )
         return float(self._mean_score(scores)[0])
 
     def report(
@@ -117,7 +119,7 @@ class GlobalTestEvaluator:
             if by_site and not self._tests_other_clients:
                 sites = SiteMetrics(self.context, samples, self.tests.labels.numpy())
         raw_scores, loss, model_metrics = self._score_with_metric(models, sites)
-        sample_scores = task.final_scores(raw_scores.numpy(), self.all_labels.numpy())
+        sample_scores = task._test_scores(raw_scores.numpy(), self.all_labels.numpy(), self.dataset)
         model_scores = self._mean_score(sample_scores)  # from (models, samples) to (models,)
         model_losses = loss.double().numpy()
 
@@ -165,6 +167,7 @@ class GlobalTestEvaluator:
             scores, loss = models.score(tests.inputs, tests.labels, own_losses=own_losses)
             return scores, loss, {}
 
+        metric = metric._for_classes(self.dataset.class_names)
         # A custom metric needs the logits of all samples. To limit their memory, the models are
         # evaluated in groups. A group has at least enough models to fill one forward pass.
         output_size = task.outputs(self.dataset)
