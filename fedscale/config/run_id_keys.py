@@ -18,6 +18,7 @@ def keys_outside_run_id(run: RunSettings, settings: Mapping[str, Leaf]) -> list[
     """Return the keys that are left out when the run's `settings` are hashed."""
     # `LAYOUT_KEYS` are the labels, such as `case`, and hardware settings, such as `workers`.
     omitted = [*LAYOUT_KEYS, *_file_location_keys(run, settings)]
+    omitted.append("privacy.randomness")  # Its only effect is on `privacy.sha256`.
     # An added setting is omitted at its neutral value, so that adding it changes no ID. For
     # example, a run with `fast_paths=True` is hashed without that key.
     for key, neutral_value in NEUTRAL_VALUES.items():

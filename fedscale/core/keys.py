@@ -27,6 +27,12 @@ LAYOUT_KEYS = (
 )
 """Resource settings and labels. They do not affect results and are not part of the run ID."""
 
+NOISE_SOURCE_KEYS = ("privacy.randomness", "privacy.sha256")
+"""The settings that choose the random numbers of a private run, but not their distribution.
+
+Runs that differ only in these are repetitions of one configuration.
+"""
+
 ALWAYS_OMITTED: dict[str, Any] = {
     "task.name": "classes",
     "task.measures": "accuracy",
@@ -99,6 +105,8 @@ LATER: dict[str, Any] = {
     "local.warmup_rounds": 0,
     "optimizer.max_grad_norm": 0.0,
     "privacy.calibration": "all_rounds",
+    "privacy.randomness": "auto",
+    "privacy.sha256": "",
     "prompts.head_init": "zeros",
     "regime.clients_per_round": 0,
     "regime.mix_after": "instance",
