@@ -1,4 +1,4 @@
-"""Adapt a preset to the dataset that the user has named.
+"""Adapt a configuration to the dataset that the user has named.
 
 A preset's sizes, partition, participation and graph suit its own dataset. They give way to what the
 named dataset needs, whereas every setting that the user has stated stays.
@@ -12,14 +12,16 @@ from typing import Any
 from fedscale.config.settings import ConfigError, apply_overrides
 from fedscale.config.stated import stated_names, stated_settings
 from fedscale.core.part import Part
-from fedscale.data import catalogue
+from fedscale.data import catalogue, stored_runs
 from fedscale.data.base import Data, Natural
 from fedscale.data.builtin.layouts import SOURCES
 from fedscale.data.custom import loading, named
 from fedscale.data.custom.label_hints import doubt_about_classes
 from fedscale.regimes.graphs.base import Regular
 from fedscale.regimes.server import Server
+from fedscale.tasks.base import Task
 from fedscale.tasks.classification import CLASSES
+from fedscale.tasks.metrics.component import Metric
 
 MAX_SITES = 10
 """With at most this many natural clients, all of them train in each round."""
@@ -144,6 +146,18 @@ def check_default_task(parts: Mapping[str, Any]) -> None:
             f"data.name={data.name}: {doubt}, so they may be quantities or classes; set "
             "task.name=regression or task.name=classification"
         )
+
+
+def metric_for_labels(metric: Metric, task: Task, data: Data) -> Metric:
+    """Return the metric with its options checked against the labels of custom data."""
+    if type(metric) is Metric or task.target_type != "multiclass" or stored_runs.is_restoring.get():
+        return metric
+    if metadata := data.dataset_metadata:
+        return metric._for_labels(metadata.classes)
+    if data.name in catalogue.CATALOGUE:
+        num_classes = sum(domain.classes for domain in catalogue.CATALOGUE[data.name])
+        return metric._for_labels([str(index) for index in range(num_classes)])
+    return metric  # The machine that planned the run has decided.
 
 
 def _report(data: Data, note: str) -> None:

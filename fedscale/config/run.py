@@ -29,7 +29,12 @@ from fedscale.config.early_stopping import EarlyStopping
 from fedscale.config.exits import exit_as_error
 from fedscale.config.kept_classifier import with_classifier_corrections
 from fedscale.config.known_keys import known_keys
-from fedscale.config.named_data import check_default_task, suited_to_data, without_preset_sizes
+from fedscale.config.named_data import (
+    check_default_task,
+    metric_for_labels,
+    suited_to_data,
+    without_preset_sizes,
+)
 from fedscale.config.needs import check_needs
 from fedscale.config.optional_slots import switch_optional_slots, without_unsupported_additions
 from fedscale.config.personalization import is_personalized
@@ -51,7 +56,6 @@ from fedscale.config.slots import (
     check_columns,
     component_settings,
     fill_slot,
-    metric_for_labels,
     reconcile_task_and_data,
     requested_task,
     resolve_component,

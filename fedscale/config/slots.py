@@ -31,7 +31,6 @@ from fedscale.core.credentials import without_credentials
 from fedscale.core.introspection.classes import is_builtin_class
 from fedscale.core.keys import OPTIONAL_SLOTS
 from fedscale.core.part import Part
-from fedscale.data import stored_runs
 from fedscale.data.base import Data, Dirichlet
 from fedscale.data.catalogue import CATALOGUE
 from fedscale.heads.base import Head, Trained
@@ -211,18 +210,6 @@ def reconcile_task_and_data(task: Task, data: Data) -> tuple[Task, Data]:
     if task == CLASSES and data.labels_are == "numbers":  # `CLASSES` is the default task.
         return Regression(), data
     return task, data
-
-
-def metric_for_labels(metric: Metric, task: Task, data: Data) -> Metric:
-    """Return the metric with its options checked against the labels of custom data."""
-    if type(metric) is Metric or task.target_type != "multiclass" or stored_runs.is_restoring.get():
-        return metric
-    if metadata := data.dataset_metadata:
-        return metric._for_labels(metadata.classes)
-    if data.name in CATALOGUE:
-        num_classes = sum(domain.classes for domain in CATALOGUE[data.name])
-        return metric._for_labels([str(index) for index in range(num_classes)])
-    return metric  # The machine that planned the run has decided.
 
 
 def _needs_reading(data: Data, is_regression: bool, is_segmentation: bool) -> bool:

@@ -107,7 +107,7 @@ def time_to_target(
     targets: float | Sequence[float] = (),
     runs: pd.DataFrame | None = None,
     *,
-    by_fold: bool | None = None,
+    by_fold: bool = True,
     options: ReportOptions = DEFAULTS,
 ) -> pd.DataFrame:
     """Return the simulated time at which each configuration first reaches each target score.
@@ -118,7 +118,7 @@ def time_to_target(
             and 95 % of the best configuration's final score.
         runs: `fedscale.load(folder, "runs")`, to also count runs that stored no round.
         by_fold: False averages the folds of a cross-validation. A seed then reaches a target only
-            if all of its folds do. Without this argument, rows per fold cause a warning.
+            if all of its folds do.
         options: The options of the report that shows this table, if there is one.
 
     Returns:
@@ -128,9 +128,7 @@ def time_to_target(
     # `finished_rounds` keeps the runs that completed, diverged or failed. It adds an empty row for
     # each such run in `runs` that stored no round.
     finished = finished_rounds(rounds, rounds if runs is None else runs)
-    if by_fold is None:
-        cross_validation.warn_of_default("time_to_target", finished, averages=False)
-    folds = cross_validation.of_runs(rounds if runs is None else runs) if by_fold is False else {}
+    folds = {} if by_fold else cross_validation.of_runs(rounds if runs is None else runs)
     timed, keys = _timed_rounds(finished, folds, options)
     target_scores = np.atleast_1d(targets).tolist() or _default_targets(timed, keys)
     rows = []

@@ -198,8 +198,7 @@ def test_pareto_fronts_times_and_exported_curves_average_the_folds(tmp_path):
 
     times = simulated_time.time_to_target(rounds, 0.4, by_fold=False)
     assert times[["sim_seconds", "reached", "runs"]].to_numpy().tolist() == [[6, 3, 3], [5.5, 2, 3]]
-    with pytest.warns(UserWarning, match=r"time_to_target\(by_fold=False\)"):
-        assert len(simulated_time.time_to_target(rounds, 0.4)) == 4
+    assert len(simulated_time.time_to_target(rounds, 0.4)) == 4
     curves = fs.compare(tmp_path, rows=EPS).figure(x="round").axes[0].lines
     np.testing.assert_allclose([line.get_ydata()[-1] for line in curves], 100 * means.mean(1))
 

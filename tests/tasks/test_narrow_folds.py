@@ -39,10 +39,8 @@ def test_the_folds_average_to_the_pooled_r2(targets):
 
 
 def test_other_runs_keep_their_own_variance():
-    rows = patients().drop(columns="other")
-    shuffled = fs.preset(
-        "fedavg", data=rows.drop(columns="patient"), **KEYS, **{"data.group_by": ""}
-    )
+    rows = patients().drop(columns="other").assign(a=np.random.default_rng(1).normal(size=60))
+    shuffled = fs.preset("fedavg", data=rows.drop(columns="patient"), **KEYS)
     grouped = fs.preset("fedavg", data=rows, **KEYS, **{"data.group_by": "patient"})
     unpooled = grouped.replace({"task.pooled_variance": False})
     assert grouped.content()["task.pooled_variance"]
