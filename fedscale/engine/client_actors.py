@@ -16,6 +16,7 @@ from fedscale.cluster.unattended import OutputCapture
 from fedscale.config import RunConfig
 from fedscale.config.exits import exit_as_error
 from fedscale.core.lazy import quick_imports
+from fedscale.engine import extension
 from fedscale.engine.diagnosis import attach, blaming_this_node, diagnose
 from fedscale.engine.errors import WORKER_ERRORS, ClientFailedError
 from fedscale.engine.shared_arrays import fetch_arrays
@@ -41,10 +42,12 @@ Method = str | Callable[..., Any]
 def _dispatch(worker: ClientWorker, method: Method, args: tuple[Any, ...]) -> Any:
     # Setup checks the model with float32 tolerances, and must not inherit the last run's precision.
     uses_tf32 = method != "setup" and worker.uses_tf32
+    if method == "setup":
+        extension.watch_worker(worker, run=args[0])
     with tf32_scope(uses_tf32), exit_as_error(ClientFailedError):
         if isinstance(method, str):
-            return getattr(worker, method)(*args)
-        return method(worker, *args)
+            return extension.call_watched(worker, getattr(worker, method), *args)
+        return extension.call_watched(worker, method, worker, *args)
 
 
 class WorkerLostError(RuntimeError):
