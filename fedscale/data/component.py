@@ -33,15 +33,17 @@ from fedscale.data.checks.run_overlap import with_overlap_warnings
 from fedscale.data.custom import hashing, loading, named
 from fedscale.data.custom.folders.layout import CLIENT as CLIENT_PLACEHOLDER
 from fedscale.data.custom.folders.layout import has_field
+from fedscale.data.custom.held_out_sites import SiteFit, fit_without_sites
 from fedscale.data.custom.masks.mask_encoding import as_setting
 from fedscale.data.custom.python import in_memory
 from fedscale.data.custom.python.per_client import lacks_dataset
-from fedscale.data.custom.table import COLUMN_SETTINGS, NO_CLIENTS
+from fedscale.data.custom.table import COLUMN_SETTINGS, NO_CLIENTS, NO_GROUPS
 from fedscale.data.partition import partitioning
 from fedscale.data.partition.client_names import NameIndex
 from fedscale.data.partition.folds import Fold
 from fedscale.data.partition.groups import hold_out_groups, representatives, with_whole_groups
 from fedscale.data.partition.partitioning import Partition
+from fedscale.data.partition.refitting import with_training_means
 from fedscale.data.partition.shifts import Shift
 from fedscale.data.partition.split_result import checked_partition
 
@@ -154,12 +156,14 @@ class Data(Part):
     clients; `none` reads no clients. If empty, common names and layouts are tried."""
     group_by: Annotated[str, BeforeValidator(_column_names)] = ""
     """Name of a column, such as a patient ID, whose rows stay together in every automatic split.
-    With several columns joined by `+`, each combination of their values is a group."""
+    With several columns joined by `+`, each combination of their values is a group. If empty,
+    related samples are detected; `none` splits all samples at random."""
     split_column: Annotated[str, BeforeValidator(_column_name)] = ""
     """Name of the column that marks each row as `train`, `val` or `test`, or that has its fold
-    for `folds`. If empty, a table's column named `split` is used."""
+    for `folds`. If empty, the only column that marks splits or folds is used."""
     keep_columns: Annotated[str, BeforeValidator(_column_names)] = ""
-    """Columns, joined by `+`, that are features although they look like IDs or row numbers."""
+    """Columns, joined by `+`, that are features although they look like IDs, row numbers or
+    copies of the label."""
     exclude_columns: Annotated[str, BeforeValidator(_column_names)] = ""
     """Columns of a custom table, joined by `+`, that are not read."""
     layout: str = ""
@@ -247,9 +251,9 @@ class Data(Part):
     """Content hash of a custom dataset, computed automatically. It identifies the data in the run
     ID, and data with a different hash is rejected."""
     split_sha256: Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")] = ""
-    """Hash of a custom dataset's samples if the run also uses its validation set, exchanges groups
-    to validate on every class, or trains on the fifth that `test_client` frees from the test set.
-    Computed automatically."""
+    """Hash of a custom dataset's samples if the run's held-out sets are not plain draws: it uses
+    the dataset's validation set, keeps related samples together, exchanges groups to validate on
+    every class, or holds out a `test_client`. Computed automatically."""
 
     # 2. What the settings describe. The first properties collect related settings in small objects.
 
@@ -313,7 +317,12 @@ class Data(Part):
     def _uses_validation_files(self) -> bool:
         if not self.split_sha256:
             return False
-        return self.split_sha256 not in (self._whole_clients_hash, self._repaired_validation_hash)
+        drawn = self._whole_clients_hash, self._repaired_validation_hash, self._kept_apart_hash
+        return self.split_sha256 not in drawn
+
+    @property
+    def _kept_apart_hash(self) -> str:
+        return hashing.hash_text(f"{self.sha256} held-out samples are kept apart")
 
     @property
     def _repaired_validation_hash(self) -> str:
@@ -451,6 +460,7 @@ class Data(Part):
         options = self.read_options
         may_validate = options.layout or options.use_validation or self.name in in_memory.sources
         may_change_split = may_validate or self.client_splits.test_client or options.group_by
+        may_change_split = may_change_split or self.validation or self.client_splits.local_test
         if not may_change_split or self.split_sha256 or stored_runs.is_restoring.get():
             return None
         # The data may be on another machine. Otherwise, `load` reports what is wrong with it.
@@ -478,12 +488,22 @@ class Data(Part):
 
     def _record_scale(self, metadata: loading.DatasetMetadata | None) -> None:
         """Replace `scale="auto"` by "standard" if the features need standardizing, else "none"."""
-        if metadata and not metadata.in_scale:  # The values are very large or very small.
+        without_site = self._without_test_clients(metadata)
+        if (
+            metadata and not (without_site or metadata).in_scale
+        ):  # The values are very large or very small.
             self.__dict__["scale"] = "standard"
             loading.report_once(self.name, metadata, STANDARDIZATION_NOTE)
         else:
             self.__dict__["scale"] = "none"
         self.model_fields_set.discard("scale")
+
+    def _without_test_clients(self, metadata: loading.DatasetMetadata | None) -> SiteFit | None:
+        """Return what a run learns about its features without the test clients, if it has some."""
+        names = tuple(self.client_splits._test_names)
+        if not (names and metadata) or self._synthetic:
+            return None
+        return fit_without_sites(self.name, *self._reading, names)
 
     @model_validator(mode="after")
     def _derive_public_hash(self) -> Data:
@@ -603,7 +623,7 @@ class Data(Part):
             name for name in self._base_settings(COLUMN_SETTINGS) if f"data.{name}" in overrides
         ]
         values = {name: _column_names(overrides[f"data.{name}"]) for name in names}
-        if "split_column" in values and "data.folds" in overrides:  # The column may number them.
+        if "data.folds" in overrides:  # A column may number them.
             values["folds"] = overrides["data.folds"]
         return self.model_copy(update=values)
 
@@ -641,11 +661,16 @@ class Data(Part):
         validates = (stops_early or self.validation) and not splits.local_test
         if self._uses_validation_files:
             return self.split_sha256 if validates else ""
-        if not (validates or splits.test_client):
+        draws_per_client = splits.local_test or splits.public_size
+        if not (validates or splits.test_client or draws_per_client):
             return ""
         metadata = self.dataset_metadata
         if not metadata:  # The machine that planned the run has decided.
             return self.split_sha256
+        reads_validation_files = validates and metadata._has_validation_files
+        keeps_relations = metadata._has_relations and (validates or draws_per_client)
+        if (keeps_relations or self._refits_table(metadata)) and not reads_validation_files:
+            return self._kept_apart_hash
         if self._repairs_validation_set(metadata):
             return self._repaired_validation_hash
         if splits.test_client and metadata._has_drawn_test_set:
@@ -658,9 +683,16 @@ class Data(Part):
         loading.report_once(self.name, extended, _VALIDATION_FILES_NOTE)
         return extended.sha256
 
+    def _refits_table(self, metadata: loading.DatasetMetadata) -> bool:
+        """Return whether the validation set or the test clients change a table's encoding."""
+        if metadata._is_imputed and (self._global_validation or self.client_splits.test_client):
+            return True
+        without_site = self._without_test_clients(metadata)
+        return bool(without_site and without_site.lacks_categories)
+
     def _repairs_validation_set(self, metadata: loading.DatasetMetadata) -> bool:
         """Return whether the validation set differs from the plain draw, which lacks a class."""
-        draws_groups = self._global_validation and self.read_options.group_by
+        draws_groups = self._global_validation and self.read_options.group_by not in ("", NO_GROUPS)
         if not draws_groups or metadata._has_validation_files or self._fold.folds:
             return False
         test_names = self.client_splits._test_names
@@ -693,6 +725,10 @@ class Data(Part):
         test = dataset.test
         if self._global_validation:  # A part of the training set replaces the test set.
             dataset = dataset.validating(self.validation)
+        draws_validation_set = self._global_validation and not self._uses_validation_files
+        if self._fold.folds or self.client_splits.test_client or draws_validation_set:
+            dataset = with_training_means(dataset)
+        dataset = replace(dataset, _is_missing=None)
         if not self.client_splits.local_test:
             dataset = with_overlap_warnings(dataset, test)
         dataset = self.client_shift.apply_to_test_set(dataset)

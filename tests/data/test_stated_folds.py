@@ -36,7 +36,7 @@ def test_every_form_of_data_can_state_its_folds(form, tmp_path):
         data = str(tmp_path / f"rows.{form}")
         getattr(rows, f"to_{form}")(data, index=False)
     assert_predefined(data, FOLDS)
-    assert "set data.split_column=fold and data.folds=3" in summary(data, folds=3)
+    assert "the folds come from column fold" in summary(data, folds=3)
 
 
 @pytest.mark.parametrize(

@@ -121,7 +121,7 @@ def test_decimal_commas(write_csv):
 def test_label_leakage_is_reported():
     x, y = samples()
     run = fs.preset("fedavg", "offline", {"backbone.name": "mlp"}, data=(np.c_[x, 2 * y], y))
-    assert "feature 5 alone determines the label" in "".join(run.data.dataset_metadata.notes)
+    assert "copy among the inputs (feature 5)" in "".join(run.data.dataset_metadata.notes)
 
 
 def test_invalid_configurations_are_rejected(write_csv):

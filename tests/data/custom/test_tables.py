@@ -200,7 +200,7 @@ def test_ambiguous_or_malformed_files_are_rejected(rows, match):
 
 
 def test_guessed_thousands_separator_is_reported(caplog):
-    Path("a.csv").write_text("a,label\n" + '"1,234",x\n"2,345",y\n' * 10)
+    Path("a.csv").write_text("a,label\n" + '"1,234",x\n"2,345",y\n"2,345",x\n' * 10)
     assert read("a.csv")[0].max() == 2345
     assert "column a: 1,234 is read as 1234" in caplog.text
 
@@ -304,12 +304,13 @@ def test_common_data_mistakes_give_warnings(caplog):
     same = (np.concatenate([numbers, numbers]), np.concatenate([labels, labels]))
     frame = CLEAN.assign(target=CLEAN["label"].str.len())
     for data, message in (
-        (same, "test samples are among the training samples too"),
-        (frame, "target alone determines the class"),
+        (same, "repeated samples stay on one side"),
+        (frame, "left out: target (a copy of the label)"),
         ((numbers, np.where(np.arange(120) % 3, "cat", "cat?")), "'cat', 'cat?' are different"),
         (((numbers, labels), (numbers / 1e4 - 9, labels)), "on different scales"),
     ):
         metadata = loading.inspect_dataset(loading.register_dataset(data))
-        # An overlap is a note of the dataset, because each run warns about its own splits.
-        assert message in " ".join(metadata.notes if data is same else metadata.warnings)
+        is_mended = data is same or data is frame
+        assert message in " ".join(metadata.notes)
+        assert (message in " ".join(metadata.warnings)) != is_mended
         assert message in caplog.text, message
