@@ -166,6 +166,9 @@ class Data(Part):
     copies of the label."""
     exclude_columns: Annotated[str, BeforeValidator(_column_names)] = ""
     """Columns of a custom table, joined by `+`, that are not read."""
+    exact_labels: bool = False
+    """Keep labels of custom data apart that differ only in case or spacing, such as `yes` and
+    `Yes`. Single letters always stay apart."""
     layout: str = ""
     """Pattern of the paths in a custom folder, such as `{client}/{split}/{label}/*` or
     `{split}_client_{client}.csv`. If empty, common layouts are tried."""
@@ -198,8 +201,8 @@ class Data(Part):
     """Number of folds into which cross-validation divides the training set; 0 disables it. The
     folds are stratified within each natural client, and keep groups together."""
     fold: Annotated[int, Field(ge=0, lt=1000)] = 0
-    """The fold that replaces the test set, counted from 0. List all folds in a sweep, as in
-    `data.folds=3 data.fold=0,1,2`."""
+    """The fold that replaces the test set, counted from 0. A sweep tests every fold unless this is
+    set."""
     validation: Annotated[float, Field(ge=0, lt=1)] = 0
     """Fraction of the training set that is held out and evaluated instead of the test set, for
     hyperparameter tuning. With `local_test`, it is a fraction of each client's training samples.

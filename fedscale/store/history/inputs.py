@@ -34,7 +34,7 @@ _READ_OPTIONS = (
     *("data.label", "data.text", "data.client", "data.layout", "data.amounts"),
     *("data.masks", "data.mask_classes", "data.mask_ignore"),
     *("data.use_validation", "data.group_by", "data.keep_columns", "data.exclude_columns"),
-    *("data.split_column", "data.folds"),
+    *("data.split_column", "data.folds", "data.exact_labels"),
 )
 _OPTIONS = {
     DATA: _READ_OPTIONS,
