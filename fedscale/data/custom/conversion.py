@@ -112,7 +112,7 @@ def convert_splits(
     if are_masks(train.labels):
         encoded_labels = _encode_masks(splits, side, encoding)
     else:
-        encoded_labels = _encode_labels(splits, amounts, exact=False)
+        encoded_labels = _encode_labels(splits, amounts, _options.exact_labels)
 
     # Find the columns that are no features. A table's features are encoded only after the test set
     # is known, but other samples are converted now, to find their copies.

@@ -67,6 +67,7 @@ class ReadOptions(NamedTuple):
     exclude_columns: str = ""
     split_column: str = ""
     folds: int = 0
+    exact_labels: bool = False
 
     @property
     def _grouping(self) -> str:
