@@ -19,6 +19,8 @@ def keys_outside_run_id(run: RunSettings, settings: Mapping[str, Leaf]) -> list[
     # `LAYOUT_KEYS` are the labels, such as `case`, and hardware settings, such as `workers`.
     omitted = [*LAYOUT_KEYS, *_file_location_keys(run, settings)]
     omitted.append("privacy.randomness")  # Its only effect is on `privacy.sha256`.
+    if run.data.read_options.exact_labels:  # The data's hash already tells if classes are merged.
+        omitted.append("data.exact_labels")
     # An added setting is omitted at its neutral value, so that adding it changes no ID. For
     # example, a run with `fast_paths=True` is hashed without that key.
     for key, neutral_value in NEUTRAL_VALUES.items():

@@ -64,7 +64,7 @@ _VALIDATION_FILES_NOTE = (
 _SYNTHETIC_SETTINGS = ("synthetic_alpha", "synthetic_beta", "synthetic_iid", "synthetic_samples")
 _READ_SETTINGS = (
     *COLUMN_SETTINGS, "image_size", "amounts", "masks", "mask_classes", "mask_ignore", "layout",
-    "use_validation", "folds",
+    "use_validation", "folds", "exact_labels",
 )  # fmt: skip
 """The settings that affect how a custom dataset is parsed, and thus its content hash."""
 

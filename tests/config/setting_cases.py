@@ -143,6 +143,7 @@ COMPANIONS = {
     "data.fold": {"data.folds": 3},
     "data.keep_columns": TABLE | {"data.name": "splits.csv"},
     "data.exclude_columns": TABLE,
+    "data.exact_labels": TABLE,
     "data.use_validation": TABLE | {"data.name": "splits.csv", "data.validation": 0.2},
     "data.test_client": TABLE | ALL_SAMPLES,
     "data.layout": TABLE | ALL_SAMPLES | {"data.name": "sites", "data.clients": 2},

@@ -210,6 +210,7 @@ SETTINGS = [
     and not setting.startswith("synthetic_")  # tested below
     and slot != "warm_start"  # tested with saved runs, because only their weights count
     and setting not in ("layout", *TABLE_SETTINGS)  # tested below
+    and setting != "exact_labels"  # It changes only the hash of data with such labels.
     and setting != "test_client"  # tested with named clients
     and not setting.startswith("mask_")  # tested with masks
     and (name, setting) not in ONE_VALUE

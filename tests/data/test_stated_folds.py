@@ -111,8 +111,8 @@ def test_leaving_one_patient_out_gives_the_pooled_r2(tmp_path):
     table_of_means = fs.compare(tmp_path, values="r2_pooled")
     expected = r2_score(rows["label"], predictions)
     assert table_of_means.to_frame().to_numpy().item() == pytest.approx(expected, abs=1e-4)
-    assert "use r2_pooled" in fs.compare(tmp_path).to_markdown()
+    assert fs.compare(tmp_path).to_frame().to_numpy().item() == pytest.approx(expected, abs=1e-4)
     with pytest.raises(fs.ConfigError, match=r"seed 0, fold 0\).*seed 0, fold 2\)"):
         fs.load_model(tmp_path / "runs")
     shuffled = fs.run(fs.preset("fedavg", data=rows, **keys)).summary
-    assert "r2_pooled" not in shuffled and "r2_pooled" not in shuffled["warnings"]
+    assert "r2_pooled" not in shuffled

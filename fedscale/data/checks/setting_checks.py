@@ -31,6 +31,11 @@ def reject_custom_data_settings(options: loading.ReadOptions) -> None:
             "data.use_validation=true: this built-in dataset has no validation set; remove the "
             "setting to hold out training samples"
         )
+    if options.exact_labels:
+        raise ValueError(
+            "data.exact_labels=true: this built-in dataset has no labels to merge; remove the "
+            "setting"
+        )
     if layout := options.layout:
         raise ValueError(NOT_A_FOLDER.format(layout))
 

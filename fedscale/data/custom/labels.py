@@ -36,8 +36,9 @@ from fedscale.data.partition import partitioning
 
 HELD_OUT = 5
 """Without a test set, one in this many samples of each class is held out."""
-_MERGED_CASE_REVISION = 11
-"""Marks data with labels that differ only in case or spacing."""
+_MERGED_CASE_REVISION = 30
+"""Marks data with labels that differ only in case or spacing. No other mark may be larger, because
+only the hash tells this reading from that with `data.exact_labels`."""
 QUANTILE_BINS = 10
 """Number of quantile bins that stand in for classes when regression data is partitioned."""
 _MAX_COMPARED = 10_000
