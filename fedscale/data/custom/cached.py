@@ -86,6 +86,8 @@ def _other_options_tag(options: ReadOptions) -> str:
         tag += f"columns{hashing.hash_text(repr(options._column_choices))[:12]}"
     if options.split_column:
         tag += f"split{hashing.hash_text(options.split_column)[:8]}"
+    if options.exact_labels:
+        tag += "exact"
     if options.folds:
         tag += f"folds{options.folds}"
     if options.use_validation:

@@ -137,8 +137,11 @@ def _without_counts(lines: list[Line], clients: int, names: NodeNames) -> list[L
     counts = list(map(int, words))
     is_above_edges = sum(to_number(cell) is not None for cell in below[0][1]) > 1
     if len(counts) == 1:
-        has_counts = counts[0] in (clients, clients + len(names.held_out), len(below))
-        if is_above_edges and not has_counts:
+        # A smaller number may be a client, in an edge that lacks its other end.
+        is_no_client = counts[0] >= clients
+        known_counts = clients, clients + len(names.held_out), len(below)
+        has_counts = is_no_client and counts[0] in known_counts
+        if is_above_edges and len(cells) == 1 and not has_counts:
             raise ValueError(
                 f"line {line_number} gives the number of nodes as {counts[0]}, but the run has "
                 f"{clients} clients; set data.clients={counts[0]}, or remove the line"

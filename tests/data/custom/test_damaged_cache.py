@@ -2,6 +2,8 @@
 
 import os
 import shutil
+from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -72,3 +74,16 @@ def test_a_table_that_exceeds_memory_gets_no_advice_on_images(table, monkeypatch
     monkeypatch.setattr(cached, "convert_splits", exhaust)
     with pytest.raises(loading.BadDataError, match=r"memory ran out .* samples or columns"):
         load(table)
+
+
+def test_a_truncated_model_file_from_the_driver_is_written_again(tmp_path, monkeypatch):
+    from fedscale.models.language import library
+
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.setattr(library, "replace", lambda _, repo: Path(repo))
+    content = np.arange(100, dtype=np.uint8)
+    files = SimpleNamespace(folder=None, key="0" * 64, contents={"model.safetensors": content})
+    file = library.localize(None, files) / "model.safetensors"
+    os.truncate(file, 50)
+    library.localize(None, files)
+    assert file.read_bytes() == content.tobytes()

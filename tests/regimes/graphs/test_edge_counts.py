@@ -42,3 +42,9 @@ def test_a_first_edge_that_looks_like_counts_is_kept(read):
     assert read(text, 3, ("1", "2", "3"))[0] == [[2, 1], [0, 1], [1, 0]]
     with pytest.raises(ValueError, match="line 1 must have two client IDs from 0 to 2"):
         read(text, 3)
+
+
+@pytest.mark.parametrize("first", ["2,", ",2", "2"])
+def test_an_edge_that_lacks_an_end_is_no_count(read, first):
+    with pytest.raises(ValueError, match="line 1 "):
+        read(f"{first}\n0,1\n1,2\n")
