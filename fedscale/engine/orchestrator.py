@@ -172,6 +172,7 @@ class RoundOrchestrator:
         # This is the pattern of file paths by which a data folder was read, such as {label}/*. It
         # is only copied to the `runs` table.
         self.data_layout = dataset.layout
+        self._images_sha256 = dataset._images_sha256
         self.warnings: list[str] = []
         self.client_names: list[str] = []  # This stays empty if the clients have only numbers.
         self.location = (sink.root or sink.scratch, sink.sweep, run.run_id)
@@ -842,6 +843,7 @@ class RoundOrchestrator:
             warning_kinds.COLUMN: warning_kinds.to_text(self.warnings),
             "ignored_conditions": list_ignored_conditions(self.config, self._history),
             "data_layout": self.data_layout,
+            "images_sha256": self._images_sha256,
             "steps": self.last_round,
             "versions": provenance.versions(),
             "revision": provenance.revision(),
