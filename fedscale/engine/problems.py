@@ -341,7 +341,7 @@ def check_data(run: RunConfig, problem: Problem) -> Any:
     if run.metric is not None:  # The metric is tried on made-up predictions.
         labels, logits = _example_predictions(run, problem.dataset)
         try:
-            run.metric.numbers(labels, logits)
+            run.metric._for_classes(problem.dataset.class_names).numbers(labels, logits)
         except Exception as error:
             raise wrap_component_error(run.metric, error) from None
     return learner
