@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING, Any
 from rich.console import Console
 
 from fedscale.config import RunConfig, help_texts
-from fedscale.config.bundled_model import bundled_model_note
-from fedscale.config.subsets import log_note, log_subset, printed_by
+from fedscale.config.subsets import log_subset, printed_by
 from fedscale.tasks import measures
 
 if TYPE_CHECKING:
@@ -25,7 +24,6 @@ def describe_run(config: RunConfig, address: str, console: Console) -> None:
     console.print(f"run_id = {config.run_id}")
     with printed_by(console.print):
         log_subset(config.data)
-        log_note(bundled_model_note(config))
 
     from fedscale.sweep.estimates.dry_run import describe_memory
 

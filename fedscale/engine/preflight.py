@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedscale.config import ConfigError, RunConfig
+from fedscale.config.bundled_model import check_bundled_model
 from fedscale.config.exits import exit_as_error
 from fedscale.core.lazy import with_float32_default
 from fedscale.core.part import overrides_hook
@@ -37,6 +38,7 @@ def check_model(run: RunConfig, problem: Problem) -> Any:
     Raises:
         ConfigError: names the component and, for custom code, the file and line.
     """
+    check_bundled_model(run)
     # `problem` holds the loaded dataset. `check_data` checks that the model accepts it. If that
     # required a learner (the object that trains and evaluates the model), it returns the learner.
     learner = check_data(run, problem)
