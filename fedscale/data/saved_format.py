@@ -16,6 +16,7 @@ import numpy as np
 
 from fedscale.data.catalogue import Dataset, Split
 from fedscale.data.component import Data
+from fedscale.data.custom import offsets
 from fedscale.data.custom.images.float_images import UNROUNDED, are_unrounded
 from fedscale.data.custom.preprocessing import Preprocessor
 from fedscale.data.custom.table import LABELS, BadDataError, join_first, name_key
@@ -77,6 +78,7 @@ def conform(data: Data, dataset: Dataset, saved: InputFormat) -> tuple[Dataset, 
     if "targets" in saved:
         _check_target_order(dataset, saved)
     dataset, warnings = _with_saved_columns(data, dataset, saved)
+    dataset = _with_saved_offsets(dataset, saved)
     scaled = _with_saved_statistics(_with_saved_bit_depth(dataset, saved), saved)
     scalings = {_scaling(scaled), _scaling(dataset)}
     # Unless the user has stated the range of images, it simply follows the saved model.
@@ -145,6 +147,20 @@ def _with_saved_columns(
         features = Preprocessor({**saved, "preprocessing": result.preprocessing})(table)
         result = result._with_splits(images=(features,))
     return result, list(_unused_values(own.encoders, encoders))
+
+
+def _with_saved_offsets(dataset: Dataset, saved: InputFormat) -> Dataset:
+    """Shift an array's features as the saved model's were. Column encoders do so for a table."""
+    own = json.loads(dataset.preprocessing or "{}")
+    expected = offsets.stored(Preprocessor(saved).settings)
+    has_same_shape = dataset.train.images[0].shape[1:] == Preprocessor(saved).shape
+    if "columns" in own or dataset.train.has_images or not has_same_shape:
+        return dataset
+    shift = offsets.stored(own) - expected
+    if not shift.any():
+        return dataset
+    shifted = dataset._map_inputs(lambda samples: (samples[:] + shift).astype(np.float32))
+    return replace(shifted, preprocessing=json.dumps(own | {"offsets": expected.tolist()}))
 
 
 def _matching_columns(expected: Preprocessor, own: Preprocessor) -> list[str]:

@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from fedscale.data import utf8
-from fedscale.data.custom import readers, values
+from fedscale.data.custom import offsets, readers, values
 from fedscale.data.custom.folders.listing import IMAGE_EXTENSIONS, list_files
 from fedscale.data.custom.images import decoding, float_images
 from fedscale.data.custom.images.image_files import TooManyPixelsError
@@ -27,6 +27,7 @@ from fedscale.data.custom.python.prediction_datasets import input_arrays, withou
 from fedscale.data.custom.table import (
     TEXT_COLUMNS,
     BadDataError,
+    name_key,
 )
 from fedscale.data.custom.tables import delimited, parsing, table_files
 from fedscale.data.custom.tables.frame import ColumnEncoder
@@ -53,6 +54,7 @@ class Preprocessor:
     - `targets`: the label columns, if there are several.
     - `parts`: the columns of a sentence pair or a conversation.
     - `layout`, `stacked`: how a sample's several inputs were packed, or that they were stacked.
+    - `offsets`: what was subtracted from an array's features.
     - `shift`, `shrink`: the arguments with which image files were decoded.
     - `unrounded_images`: that the samples were float images with finer levels than 8 bits.
 
@@ -127,12 +129,24 @@ class Preprocessor:
         )
         table = reader.as_table(source)
         if table is not None:
-            return reader.extract_samples(table, texts=tokenize is not None)
+            extracted = reader.extract_samples(table, texts=tokenize is not None)
+            keys = set(map(name_key, table.column_names))
+            is_encoded = any(name_key(encoder.name) in keys for encoder in self.encoders)
+            return extracted if is_encoded else self._shifted(extracted)
         # Sentence pairs are a list of tuples whose second items are not labels.
         are_sentence_pairs = "parts" in self.settings and isinstance(source, list)
         if are_sentence_pairs:
             return source
-        return without_labels(source)
+        return self._shifted(without_labels(source))
+
+    def _shifted(self, samples: Any) -> Any:
+        """Subtract the offsets of the training features, which column encoders do themselves."""
+        offset = offsets.stored(self.settings)
+        if not offset.any():
+            return samples
+        array = objects.to_array(samples)
+        self._check_batch(array)
+        return array - offset
 
     def _convert_samples(self, samples: Any, tokenize: _Tokenizer | None) -> np.ndarray:
         """Convert texts, images or numbers to an array (N, …) in the format of the training set."""
