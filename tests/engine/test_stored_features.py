@@ -56,7 +56,7 @@ def test_one_changed_image_renews_its_block(computed_blocks):
     labels = np.arange(60) % 2
     for name, expected in (("first.npz", BLOCKS), ("second.npz", 1)):
         np.savez(name, x=images[:50], y=labels[:50], x_test=images[50:], y_test=labels[50:])
-        assert computed_blocks(**{"data.name": name}) == expected
+        assert computed_blocks(**{"data.name": name, "backbone.name": "skills"}) == expected
         images[3] = 0
 
 

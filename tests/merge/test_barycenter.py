@@ -73,5 +73,6 @@ def test_an_unconverged_solver_warns_once_per_run(epsilon, count):
     keys = {"data": (images, np.arange(15) % 2), "data.partition": "iid", "data.clients": 3}
     keys |= {"merge.name": "barycenter", "merge.epsilon": epsilon, "merge.steps": 1}
     keys |= {"graph.name": "complete", "prompts.init": "per_client", "local.steps": 1}
+    keys |= {"backbone.name": "skills"}
     run = fs.run(fs.preset("dfrost", "offline", keys | {"rounds": 2, "cpus_per_worker": 1}))
     assert run.summary["warnings"].count("did not converge") == count
