@@ -74,7 +74,7 @@ def test_the_parts_of_a_job_array_are_gathered_with_their_tuner(tmp_path):
     part = fs.Sweep("fedavg", tune=2, tuner="tpe", seeds=1, name="part", **SMALL)
     part.run(address="local", workers=0, results=str(tmp_path))
     whole = fs.Sweep("fedavg", tune=2, seeds=1, name="whole", **SMALL)
-    whole.run(address="local", results=str(tmp_path), train=False)
+    whole.run(address="local", workers=0, results=str(tmp_path), train=False)
     assert list(whole.runs["run_id"]) == list(part.runs["run_id"])
 
 
