@@ -13,10 +13,12 @@ from typing import Any
 from fedscale.config.batch_norm import may_train_batch_norm
 from fedscale.core.introspection.classes import is_builtin_class
 from fedscale.core.part import Part, declaring_class
+from fedscale.data.partition.narrow_folds import has_narrow_folds
 from fedscale.local.epochs import largest_tiny_batch
 from fedscale.merge.robust import CenteredClip
 from fedscale.models.base import ClipB16
 from fedscale.models.prompted.text import Text
+from fedscale.tasks.regression import Regression
 
 _Parts = Mapping[str, Any]
 """A run's components by slot."""
@@ -96,6 +98,12 @@ def _prompt_start(parts: _Parts) -> object:
     return prompts.start
 
 
+def _pools_variance(parts: _Parts) -> bool:
+    """The R² of a fold with a single patient, for example, would be far too low."""
+    is_r2 = type(parts["task"]).scores is Regression.scores
+    return is_r2 and has_narrow_folds(parts["data"])
+
+
 _RULES: dict[str, Callable[[_Parts], object]] = {
     "algorithm.own_best_round": _chooses_own_round,
     "algorithm.refit_before_eval": _refits_personal_models,
@@ -104,4 +112,5 @@ _RULES: dict[str, Callable[[_Parts], object]] = {
     "local.drop_tiny_batch": _drops_tiny_batch,
     "merge.tau": _clipping_radius,
     "prompts.start": _prompt_start,
+    "task.pooled_variance": _pools_variance,
 }

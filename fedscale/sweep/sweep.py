@@ -332,7 +332,7 @@ class Sweep:
         target: float | Sequence[float] | None = None,
         objective: str = "",
         at: int | Sequence[int] = (),
-        by_fold: bool | None = None,
+        by_fold: bool = False,
     ) -> pd.DataFrame:
         """Return one row per configuration, with its final scores averaged over seeds.
 
@@ -343,15 +343,12 @@ class Sweep:
             objective: Rank and compare by this result column instead of the sweep's objective.
             at: Add the score at these rounds.
             by_fold: True gives each fold of a cross-validation its own row, and False averages
-                the folds. Without this argument, they are averaged with a warning.
+                the folds.
         """
         from fedscale.report.options import checked_options
-        from fedscale.report.values import cross_validation
 
         view = self._view(self.rounds, checked_options(last, target, at, objective=objective))
-        if by_fold is None:
-            cross_validation.warn_of_default("table", view.runs, averages=True)
-        table = view.to_frame(by_fold=bool(by_fold))
+        table = view.to_frame(by_fold=by_fold)
         # The columns of baseline labels and of run counts by status are dropped if they are empty.
         optional_columns = [name for name in ("reference", *schemas.STATUSES) if name in table]
         empty_columns = [name for name in optional_columns if not table[name].any()]
@@ -391,7 +388,7 @@ class Sweep:
         return of_results(self._plan.folder, rounds, runs, options)
 
     def pareto_front(
-        self, objective: str | Sequence[str] = "", *, by_fold: bool | None = None
+        self, objective: str | Sequence[str] = "", *, by_fold: bool = True
     ) -> pd.DataFrame:
         """Return the configurations that no other one dominates in two objectives.
 
@@ -402,18 +399,13 @@ class Sweep:
         Args:
             objective: Two result columns to use instead of the sweep's objectives.
             by_fold: True gives each fold of a cross-validation its own front, and False averages
-                the folds. Without this argument, they are kept apart with a warning.
+                the folds.
         """
         from fedscale.report.options import ReportOptions
         from fedscale.report.search.pareto.front import trade_off
-        from fedscale.report.values import cross_validation
 
         view = self._view(self.rounds, ReportOptions(objective=_objective_text(objective)))
-        if by_fold is None:
-            cross_validation.warn_of_default("pareto_front", view.runs, averages=False)
-        compared = trade_off(
-            view.rounds, view.runs, view.options, view.swept_keys, by_fold=by_fold is not False
-        )
+        compared = trade_off(view.rounds, view.runs, view.options, view.swept_keys, by_fold=by_fold)
         return compared.to_frame()
 
     def figure(self, key: str = "", *, y: str = "") -> Figure:
