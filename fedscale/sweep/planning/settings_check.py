@@ -23,8 +23,10 @@ from fedscale.config import BASES, ConfigError, RunConfig
 from fedscale.config.known_keys import known_keys
 from fedscale.config.matching import matches
 from fedscale.config.similarity import key_similarity
+from fedscale.config.unread_settings import unread_settings
 from fedscale.core.introspection.classes import subclasses
 from fedscale.core.keys import selector_key
+from fedscale.core.part import Part
 from fedscale.sweep.axes import label, slot_of
 from fedscale.sweep.planning.comparability import published_component
 from fedscale.sweep.planning.request import Point, Request
@@ -65,6 +67,8 @@ class SettingsCheck:
         self._num_uses = Counter[str]()
         self._used_grid_values: set[tuple[str, int]] = set()
         """Each is a key with the `id` of its value, which need not be hashable."""
+        self._unread = defaultdict[str, list[tuple[Entry, Part]]](list)
+        """The overrides that a custom component accepts, but never reads."""
         self._replaced_keys: set[str] = set()
         self._replacement_notes: list[str] = []
 
@@ -82,11 +86,14 @@ class SettingsCheck:
         self._check_method(point, config, entries)
         # A method's own defaults and the winners of `--from` are not judged.
         overrides = self._sweep.changes(replace(self._request, winners=None), point)
+        unread = unread_settings(config)
         for key, value in overrides.items():
             entry = entries.get(key) or Entry(key, value, Source.SCRIPT)
             if key in ignored_keys:
                 self._ignored[key].append(_Ignored(entry, point, config))
                 continue
+            if key in unread:
+                self._unread[key].append((entry, unread[key]))
             self._num_uses[key] += 1
             if entry.source is Source.GRID:
                 self._used_grid_values.add((key, id(value)))
@@ -103,6 +110,15 @@ class SettingsCheck:
                 self._refuse(ignored)
             if mislabelled := list(filter(self._shows_untrained_value, ignored)):
                 self._refuse(mislabelled)
+        for key, unread in sorted(self._unread.items()):
+            is_in_vain = is_typed(self._request, key) and len(unread) == self._num_uses[key]
+            for entry, component in unread:
+                if is_in_vain or entry.source is Source.GRID or self._defines_case(entry):
+                    name = type(component).__name__
+                    raise ConfigError(
+                        f"{entry.text}: {name} inherits this setting but never reads it; use "
+                        f"self.{key.partition('.')[2]} in {name}, or remove the setting"
+                    )
 
     def notes(self) -> list[str]:
         """Return a note for each key that some runs ignore, and for each replaced value."""
