@@ -21,6 +21,7 @@ from fedscale.report.values.view import SweepView
 from fedscale.store.parquet import store
 
 FOLD = "data.fold"
+"""The column of a cross-validation's fold."""
 
 
 def load_sweep(folder: str) -> SweepView:
@@ -32,10 +33,11 @@ def load_completed(folder: str, table: str = "rounds") -> tuple[pd.DataFrame, li
     """Return a table's rows for completed runs, and the columns that identify a configuration.
 
     The rows get three more columns: `name` (method or reference label), `metric` (the name of the
-    task's primary metric) and, in `rounds` and `final`, `score` (its mean over clients).
+    task's primary metric) and, in `rounds` and `final`, `score` (its mean over clients). In these
+    two tables, a sweep's objective takes the place of that metric.
 
-    Values that tuning chose do not identify a configuration. The fold of a cross-validation does
-    only if some seed lacks a fold, because means over different folds cannot be compared.
+    Neither tuned values nor folds identify a configuration. As in the sweep's table, a seed that
+    lacks a fold is left out, because means over different folds cannot be compared.
     """
     return completed_rows(load_sweep(folder), table)
 
@@ -43,22 +45,39 @@ def load_completed(folder: str, table: str = "rounds") -> tuple[pd.DataFrame, li
 def completed_rows(view: SweepView, table: str) -> tuple[pd.DataFrame, list[str]]:
     """Return what `load_completed` does, for a sweep that is already loaded."""
     rows = fs.load(view.folder, table, {"status": "completed", "reference": [False, True]})
-    rows = rows[rows["run_id"].isin(view.runs["run_id"])].reset_index(drop=True)
+    rows = rows[rows["run_id"].isin(_counted_runs(view))].reset_index(drop=True)
     rows = rows.assign(name=tables.run_names(rows), metric=scores.metric_names(rows))
     if table in ("rounds", "final"):
-        rows["score"] = scores.round_scores(rows)
+        rows = _with_score(view, rows)
     keys = [key for key in view.summary.swept_keys if key in rows]
-    if view.summary.folds and _lacks_folds(rows, keys):
-        keys.append(FOLD)
     if "scale" in rows and rows["scale"].nunique() > 1:
         keys.append("scale")
     return rows, ["metric", "name", *keys]
 
 
-def _lacks_folds(rows: pd.DataFrame, keys: Sequence[str]) -> bool:
-    """Return whether some configuration and seed has fewer folds than the sweep."""
-    num_folds = rows.groupby(["name", *keys, "seed"], dropna=False)[FOLD].nunique()
-    return bool((num_folds < rows[FOLD].nunique()).any())
+def _counted_runs(view: SweepView) -> list[str]:
+    """Return the IDs of the runs of all seeds that the sweep's table counts."""
+    return [
+        run.run_id
+        for cell in view.summary.cells
+        for run in cell.runs
+        if cell.folds is None or run.seed in cell.by_seed
+    ]
+
+
+def _with_score(view: SweepView, rows: pd.DataFrame) -> pd.DataFrame:
+    objective = view.summary.objective
+    if objective is None:
+        return rows.assign(score=scores.round_scores(rows))
+    values = rows.reindex(columns=[objective.column])[objective.column]
+    return rows.assign(metric=objective.column, score=values.astype(float))
+
+
+def lost_rows(view: SweepView) -> pd.DataFrame:
+    """Return the failed and diverged runs, with the columns that `completed_rows` adds."""
+    rows = view.runs[view.runs["status"].isin(rank.LOST)].reset_index(drop=True)
+    rows = rows.assign(name=tables.run_names(rows), metric=scores.metric_names(rows))
+    return _with_score(view, rows)
 
 
 def as_grid_points(view: SweepView, rows: pd.DataFrame) -> pd.DataFrame:
@@ -73,15 +92,23 @@ def setting_values(table: pd.DataFrame, key: str) -> pd.Series:
 
 
 def ranked_means(view: SweepView, final: pd.DataFrame, keys: Sequence[str]) -> pd.DataFrame:
-    """Return each configuration's `seeds`, `mean` and `std`, from the best to the worst.
+    """Return each configuration's `seeds`, `mean`, `std` and `lost` runs, from best to worst.
 
-    As in the sweep's table, a configuration with a failed or diverged run follows the others.
+    As in the sweep's table, a configuration with a failed or diverged run follows the others. One
+    without any result is listed only if `final` includes its `lost_rows`.
     """
     by_seed = seed_means(final, keys, ["score"]).groupby([*keys], dropna=False)["score"]
     table = by_seed.agg(seeds="count", mean="mean", std="std").reset_index()
-    final = final.assign(lost=final["run_id"].isin(view.beside_lost_runs))
-    facts = final.groupby([*keys], dropna=False).agg({"lost": "any", "trial": "min"}).reset_index()
-    return table.loc[rank.best_first(table["mean"], facts["lost"], facts["trial"])]
+    num_lost = {
+        run.run_id: sum(other.status in rank.LOST for other in cell.runs)
+        for cell in view.summary.cells
+        for run in cell.runs
+    }
+    final = final.assign(lost=final["run_id"].map(num_lost))
+    facts = final.groupby([*keys], dropna=False).agg({"lost": "max", "trial": "min"}).reset_index()
+    sign = view.summary.objective.sign if view.summary.objective else 1
+    order = rank.best_first(sign * table["mean"], facts["lost"] > 0, facts["trial"])
+    return table.assign(lost=facts["lost"]).loc[order]
 
 
 def seed_means(rows: pd.DataFrame, keys: Sequence[str], columns: Sequence[str]) -> pd.DataFrame:

@@ -16,8 +16,9 @@ from analysis.ablation import ablation
 from analysis.client_spread import client_spread
 from analysis.communication import communication
 from analysis.sensitivity import sensitivity
+from fedscale.report.values import objective
 from fedscale.store.parquet import store
-from tests.support import records
+from tests.support import grids, records
 
 CLIENT_SCORES = np.array([0.1, 0.2, 0.4, 0.9])
 
@@ -114,11 +115,27 @@ def test_folds_are_averaged_within_each_seed(tmp_path):
 
 
 @pytest.mark.slow
-def test_folds_stay_apart_if_one_is_missing(tmp_path):
+def test_a_seed_that_lacks_a_fold_is_left_out(tmp_path):
     folder = write_folds(tmp_path, missing=(0.5, 0, 2))
-    table = ablation(folder).sort_values(["data.fold", "merge.epsilon"])
-    assert table["seeds"].tolist() == [2, 1, 2, 2, 2, 2]
+    np.testing.assert_allclose(ablation(folder)[["seeds", "mean"]], [[1, 0.6], [2, 0.21]])
     assert set(sensitivity(folder)["setting"]) == {"merge.epsilon"}
+
+
+def test_neither_a_lone_survivor_nor_a_diverged_value_is_best(tmp_path):
+    for (rate, score), seed in product({0.01: 0.4, 0.1: 0.5, 1: 0.9, 10: 0.9}.items(), range(3)):
+        status = "diverged" if rate == 10 or (rate == 1 and seed > 0) else "completed"
+        grids.write(tmp_path, {"local.lr": rate}, seed, score, status=status)
+    (row,) = sensitivity(tmp_path / "s").to_dict("records")
+    assert (row["best"], row["worst"], row["seeds"], row["lost"]) == (0.1, 10, 0, 5)
+
+
+def test_the_sweeps_objective_ranks_the_rows(tmp_path):
+    for rate, score, loss in [(0.01, 0.4, 1.0), (0.1, 0.5, 3.0)]:
+        grids.write(tmp_path, {"local.lr": rate}, 0, score, loss=loss)
+    objective.save(tmp_path / "s", "loss:min")
+    table = ablation(tmp_path / "s")[["metric", "local.lr", "mean", "gap"]]
+    assert table.to_numpy().tolist() == [["loss", 0.01, 1, 0], ["loss", 0.1, 3, 2]]
+    assert sensitivity(tmp_path / "s")["best"].tolist() == [0.01]
 
 
 @pytest.mark.slow
