@@ -40,7 +40,10 @@ class ReportOptions:
     targets, these names end in the target, as in `target.rounds@80`.
     """
     at: Sequence[int] = ()
-    """Rounds whose score is added, in columns such as `at.10` and `at.10_std`."""
+    """Rounds whose score is added, in columns such as `at.10` and `at.10_std`.
+
+    These include unfinished runs, which `at.10_unfinished` then counts among the `at.10_seeds`.
+    """
     objective: str = ""
     """The objective that the user has requested for this report, or "" if there is none."""
     saved_objective: str | None = None

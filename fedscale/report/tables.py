@@ -29,6 +29,7 @@ from fedscale.report.figures import legends
 from fedscale.report.notes import experiment, subsets
 from fedscale.report.notes.evidence import Evidence
 from fedscale.report.options import DEFAULTS, ReportOptions
+from fedscale.report.summary import at_round
 from fedscale.report.summary import cells as summary_cells
 from fedscale.report.summary.column_names import (
     COSTS,
@@ -148,11 +149,15 @@ def summarize(
     extra_columns = [summary_column(name, rounds) for name in extra_metrics(rounds)]
     # `VALUE` is the name of the column that holds the objective.
     added_metrics = [*extra_columns, VALUE] if objective else extra_columns
-    added_metrics = [*added_metrics, *(f"at.{number}" for number in options.at)]
     configurations = by_run.groupby(["reference", "name", *keys], dropna=False).ngroup()
     by_run = by_run.assign(**{summary_cells.ROW: configurations})
     folds = cross_validation.of_table(by_run)
     table = _statistics(by_run, keys, [*standard_metrics, *added_metrics], folds)
+    at_columns: list[str] = []
+    for number in options.at:
+        at_statistics = at_round.statistics(by_run, f"at.{number}", folds)
+        table = table.join(at_statistics, on=summary_cells.ROW)
+        at_columns += at_statistics.columns.tolist()
     table = sort_rows(table, keys, order)
     by_run[summary_cells.ROW] = pd.Index(table[summary_cells.ROW]).get_indexer(
         pd.Index(configurations)
@@ -180,6 +185,7 @@ def summarize(
         *keys,
         *standard_columns,
         *with_std(added_metrics),
+        *at_columns,
         *optional_columns,
     ]
     return SweepSummary(
@@ -196,7 +202,8 @@ def summarize(
         last=options.last,
         target=options.target,
         at=options.at,
-        split=scores.split_name(rounds),
+        split=scores.split_name(runs),
+        splits=_splits_by_row(by_run, runs),
         reported_round=reported_round(rounds, options.last),
         client_sample=scores.client_sample_note(rounds),
         subset=subsets.caption(runs),
@@ -204,6 +211,14 @@ def summarize(
         folds=[*folds.values()],
         is_search=is_search,
     )
+
+
+def _splits_by_row(by_run: pd.DataFrame, runs: pd.DataFrame) -> list[str]:
+    """Return the split on which each row was evaluated, in the order of the rows' numbers."""
+    distinct_runs = runs.drop_duplicates("run_id")
+    by_id = dict(zip(distinct_runs["run_id"], scores.split_names(distinct_runs), strict=True))
+    first_runs = by_run.drop_duplicates(summary_cells.ROW).sort_values(summary_cells.ROW)
+    return [by_id[run_id] for run_id in first_runs["run_id"]]
 
 
 def _target_columns(table: pd.DataFrame) -> list[str]:
@@ -443,9 +458,8 @@ def _statistics(
     folds: cross_validation.FoldsByDataset,
 ) -> pd.DataFrame:
     """Return each row's settings, run counts, and the means and deviations of its `metrics`."""
-    at_rounds = [name for name in metrics if name.startswith("at.")]
     targets = _target_columns(by_run)
-    must_be_defined = [*COSTS, *at_rounds, *targets]
+    must_be_defined = [*COSTS, *targets]
     averaged = [*dict.fromkeys([*metrics, *must_be_defined])]
     by_seed = cross_validation.seed_means(
         by_run, [summary_cells.ROW], averaged, folds, must_be_defined
@@ -459,9 +473,6 @@ def _statistics(
             counts[name] = seeds[name].count()
         else:
             table[name] = seeds[name].mean()
-    for name in at_rounds:
-        # The seeds that stop early are no random sample, so the others' mean would be biased.
-        table.loc[seeds[name].count() < counts["runs"], [name, f"{name}_std"]] = np.nan
 
     runs = by_run.groupby(["reference", "name", *keys], dropna=False)
     rows = runs[[status for status in STATUSES if status != "completed"]].sum()

@@ -62,6 +62,12 @@ def stored_rows(table: str, sweep: StoredSweep, where: Mapping[str, Any]) -> pd.
     return filtered(rows[is_last | rows["round"].isin(numbers)], table, of_rows)
 
 
+def asks_for_last(rounds: object) -> bool:
+    """Return whether a filter on the round selects each run's last one."""
+    wanted = as_list(rounds)
+    return "last" in wanted or (-1 in wanted and not _is_window(rounds, wanted))
+
+
 def _is_window(rounds: object, wanted: Sequence[object]) -> bool:
     """Return whether a filter reaches from below the first round, so that -1 is just a number."""
     numbers = [float(value) for value in wanted if isinstance(value, Real)]

@@ -40,7 +40,7 @@ def test_the_caption_states_the_experiment(tmp_path, method, settings, expected)
     shared = {"data.name": "fashion", "data.clients": 8, "backbone.name": "mlp", "local.lr": 0.1}
     benchmark = fs.Benchmark("ours", {**shared, **settings, "rounds": 20})
     store_run(tmp_path, fs.preset(method, benchmark=benchmark))
-    start = "Benchmark ours: Fashion-MNIST subset, 8 clients, α = 0.1, model mlp of width 100"
+    start = "Benchmark ours: Fashion-MNIST subset, 8 clients, α = 0.1, MLP of width 100"
     assert f"*{start}, {expected}, batch size 32. Final" in fs.compare(tmp_path).to_markdown()
 
 
@@ -68,14 +68,19 @@ def test_a_benchmark_on_other_data_is_not_cited(tmp_path):
     assert "MNIST" not in caption and "mcmahan" not in caption
 
 
-def test_the_appendix_has_the_warnings_of_the_runs(tmp_path):
+def test_the_runs_warnings_go_to_the_author_and_not_into_the_paper(tmp_path, capsys):
     shared, own = "data.train_size=7: it is small; raise it", "client_update: 5 % is unused"
-    store_run(tmp_path, fs.preset("fedavg"), warnings=shared)
-    store_run(tmp_path, fs.preset("fedprox"), warnings=f"{shared}; {own}")
-    grid = fs.compare(tmp_path)._grid
+    extended = "rounds 1 to 2 are those of fedavg-s0-0123456789ab"
+    store_run(tmp_path, fs.preset("fedavg"), warnings=f"{extended}; {shared}")
+    store_run(tmp_path, fs.preset("fedprox"), warnings=f"{shared}; {own}; {extended}")
+    comparison = fs.compare(tmp_path)
+    comparison.save()
     expected = [f"Warning for all rows: {shared}.", f"Warning for FedProx: {own}."]
-    assert appendix.table(grid).notes == expected
-    assert all("is unused" in text for text in _appendix_files(grid, "a").values())
+    assert capsys.readouterr().err.splitlines()[-2:] == expected
+    assert "is unused" in repr(comparison)
+    texts = {path.name: path.read_text() for path in tmp_path.glob("paper/*.[tmc]*")}
+    assert [name for name, text in texts.items() if "is unused" in text] == ["s_appendix.csv"]
+    assert not any("0123456789ab" in text for text in texts.values())
 
 
 def test_long_notes_follow_the_float_so_that_they_can_span_pages():

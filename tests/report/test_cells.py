@@ -149,7 +149,8 @@ def test_a_row_that_changes_an_inherited_value_is_not_tuned(tmp_path):
     notes = test_effort.summary(tmp_path).rows["effort.note"]
     assert notes.tolist() == ["12 trials against 0", "", ""]
     text = fs.compare(tmp_path, where={"local.lr": 0.2}).to_markdown()
-    assert "trials" not in text and "were tuned" not in text and "does not count as tuned" in text
+    assert "trials" not in text and "were tuned" not in text and "as tuned" not in text
+    assert "does not count as tuned" in repr(fs.compare(tmp_path))
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.report.html import html_report
+from fedscale.report.html.comparison import comparison_table
 from fedscale.report.notes import footnotes
 from fedscale.report.options import DEFAULTS
 from fedscale.report.saving import save_text_table
@@ -72,7 +72,7 @@ def notes(root, **options):
                 ({"gradient_samples": 1040, "seeds": [1]}, ""),  # It samples other clients.
                 (
                     {"settings": {"optimizer.weight_decay": 0.0}},
-                    "optimizer.weight_decay=0 against 0.01",
+                    "weight decay 0 against 0.01",
                 ),
             ]
         )
@@ -94,7 +94,7 @@ def test_every_format_has_the_mark_and_its_footnote(tmp_path):
     shown = render(table)
     assert [*map(str, shown.columns[0].cells)] == ["Mine ᵃ", "fedavg", "fedprox"]
     assert str(shown.caption).endswith(f"\nCompared with fedavg: ᵃ {note}.")
-    page = html_report._comparison_table(table, "s")
+    page = comparison_table(table, "s")
     assert page["rows"][0][0]["text"] == "Mine ᵃ" and note in page["findings"][0]
     save_text_table(tmp_path, "s", summary_table(table), DEFAULTS)
     row = pd.read_csv(tmp_path / "figures/s.csv").iloc[0]
@@ -128,7 +128,8 @@ def test_unmeasured_runs_are_named_and_cause_no_false_marks(tmp_path):
     write(tmp_path, "Mine", gradient_steps=20)
     write(tmp_path, "Other", ignored="optimizer.weight_decay")
     assert notes(tmp_path) == {"Other": "ignores weight decay"}
-    assert "effort was not measured for FedAvg." in fs.compare(tmp_path).to_markdown()
+    assert "effort was not measured for FedAvg." in repr(fs.compare(tmp_path))
+    assert "not measured" not in fs.compare(tmp_path).to_latex()
     table = summary(tmp_path)
     assert "not measured for fedavg" in str(render(table).caption)
     assert table.rows["effort.measured"].tolist() == [True, True, False]

@@ -99,7 +99,7 @@ def test_the_command_writes_one_table_in_every_format(results, capsys):
     assert {*re.findall(r"@\w+\{(\w+)", text["references.bib"])} == cited
     assert {*re.findall(r"\\cite\{(\w+)", text["main_appendix.tex"])} == cited
     assert "PyTorch 2.5.1" in text["main_appendix.md"]
-    assert "| FedAvg | 0.1 | 0–2 | 1.5 seconds |" in text["main_appendix.md"]
+    assert "| FedAvg | 0.1 | 0–2 | 1.5 |" in text["main_appendix.md"]
     assert not (results / "figures").exists()
 
 
@@ -194,8 +194,8 @@ def test_the_caption_names_unequal_sampling_and_evaluation_intervals(tmp_path):
     for method, count in (("fedavg", 1), ("fedprox", 2)):
         changes = {"eval_every": count, "regime.clients_per_round": count}
         write(tmp_path, "s", method, 0, 0.5, changes=changes)
-    assert "differ in regime.clients_per_round." in fs.compare(tmp_path).to_markdown()
-    assert "eval_every" in fs.compare(tmp_path, target=20).to_markdown()
+    assert "differ in clients per round." in fs.compare(tmp_path).to_markdown()
+    assert "evaluation interval" in fs.compare(tmp_path, target=20).to_markdown()
 
 
 def test_an_infinite_final_value_is_not_replaced_by_an_earlier_one(tmp_path):
@@ -252,10 +252,11 @@ def test_the_appendix_has_the_tuned_values_that_the_cells_omit(tmp_path, monkeyp
     about = ["local.lr"], "accuracy_mean", [0.3, 0.4], {"local.lr": 0.05}, winner.content()
     selection = tuning.Selection("fedavg", "", chosen, *about, ranges, [trial.run_id])
     tuning.write(tmp_path / "t", [selection])
-    assert body(fs.compare(tmp_path)) == ["| FedAvg | 70.0 ‡ |"]  # It leaves out the earlier run.
-    assert body(fs.compare(tmp_path, rows="local.lr")) == ["| 0.25 | 70.0 ‡ |"]
+    assert body(fs.compare(tmp_path)) == ["| FedAvg | 70.0 |"]
+    assert "leaves out 1 unselected run" in repr(fs.compare(tmp_path))
+    assert body(fs.compare(tmp_path, rows="local.lr")) == ["| 0.25 | 70.0 |"]
     fs.compare(tmp_path).save()
-    row = r"| FedAvg ‡ | local.lr | 0.25\* | 0.01 … 0.3 (log) | 2 | 1.5 seconds | 0 | 1.5 seconds |"
+    row = r"| FedAvg | learning rate | 0.250\* | 0.01 … 0.3 (log) | 2 | 1.5 | 0 | 1.5 |"
     assert row in (tmp_path / "paper/t_appendix.md").read_text()
     tuning.write(tmp_path / "t", [replace(selection, unvaried=["local.lr"])])
     fs.compare(tmp_path).save()

@@ -32,11 +32,6 @@ def declare(folder, case=""):
 @pytest.mark.filterwarnings("error::UserWarning")
 def test_a_reference_outside_the_grid_has_one_role(tmp_path):
     folder = write_with_reference(tmp_path)
-    with pytest.warns(UserWarning, match="'default' is left out, but may also be a point"):
-        fs.effects(folder)
-    with pytest.warns(UserWarning, match="'default' is left out, but may also be a point"):
-        fs.load(folder, "final", {"reference": False})
-    swept_references.add(folder, {}, even_if_empty=True)
     assert fs.effects(folder)["effect"].tolist() == pytest.approx([0.05])
     assert set(fs.load(folder, "final", {"reference": False})[EPS]) == {0.2, 0.4}
 
@@ -81,21 +76,9 @@ def test_older_folders_tell_by_a_hole_in_the_grid_or_by_a_declared_name(tmp_path
 
 
 @pytest.mark.filterwarnings("error::UserWarning")
-def test_an_older_folder_of_cases_doubts_its_reference_only_beside_a_gap(tmp_path):
-    grids.write(tmp_path, {EPS: 0.1, LAM: 1}, 0, 0.3, label="default")
-    grids.write(tmp_path, {EPS: 0.1, LAM: 2, "case": "small"}, 0, 0.4)
-    grids.write(tmp_path, {EPS: 0.2, LAM: 1, "case": "large"}, 0, 0.5)
-    assert len(fs.load(tmp_path / "s", "final", {"reference": False})) == 2
-
-    grids.write(tmp_path, {EPS: 0.2, LAM: 2, "case": "large"}, 0, 0.6)
-    with pytest.warns(UserWarning, match="may also be a point of the grid"):
-        fs.load(tmp_path / "s", "final", {"reference": False})
-
-
-def test_a_logged_value_named_reference_is_announced(tmp_path):
+def test_a_logged_value_named_reference_has_its_own_column(tmp_path):
     grids.write(tmp_path, {}, 0, 0.3, reference=0.25)
-    with pytest.warns(UserWarning, match="from the column reference_metric"):
-        assert fs.load(tmp_path / "s", "final")["reference_metric"].tolist() == [0.25]
+    assert fs.load(tmp_path / "s", "final")["reference_metric"].tolist() == [0.25]
 
 
 def test_where_finds_computed_values_as_they_are_printed(tmp_path):

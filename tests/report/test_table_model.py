@@ -167,7 +167,7 @@ def test_ablations_keep_their_declared_order(tmp_path):
 def test_the_caption_names_a_model_function_by_its_file_and_gives_the_lora_rank():
     model = {"backbone.name": "nets/vit.py:make", "backbone.train": "lora", "backbone.rank": 8}
     phrases = experiment.phrases(pd.DataFrame([model]), lambda _: "make")
-    assert phrases == ["model vit.py:make", "LoRA of rank 8"]
+    assert phrases == ["custom model", "LoRA of rank 8"]
 
 
 @pytest.mark.slow

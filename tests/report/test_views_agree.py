@@ -9,7 +9,8 @@ import os
 import re
 from collections import Counter
 from contextlib import redirect_stdout
-from itertools import product
+from itertools import combinations, product
+from statistics import fmean
 from types import SimpleNamespace
 
 import pandas as pd
@@ -33,6 +34,7 @@ TITLES = {
     "scaffold": "SCAFFOLD",
     "fashion": "Fashion-MNIST subset",
     "mnist": "MNIST",
+    "topk": "top-k",
 }
 NUM_EXAMPLES = int(os.environ.get("FEDSCALE_TEST_EXAMPLES", "12"))
 RATES = tuple(number / 100 for number in range(1, build.ROWS + 5))
@@ -47,7 +49,13 @@ PAIRS = [
     for seed, key, values in [(1002, RATE, (0.01, 0.1)), (1003, COMPONENT, ("none", "topk"))]
 ]
 """Axes of two values, one of which is the reference."""
-DESIGNS = [*map(planted_sweeps.draw, range(NUM_EXAMPLES)), LARGE, PLAIN, *PAIRS]
+TWO_AXES = {RATE: (0.01, 0.03, 0.1), "data.alpha": (0.1, 1.0)}
+DIVERGING = [
+    planted_sweeps.Design("grid", METHODS[:count], TWO_AXES, None, 2, num_lost=count - 1, seed=seed)
+    for seed, count in [(1004, 2), (1005, 3)]
+]
+"""Grids of two settings, in which only some methods lose cells."""
+DESIGNS = [*map(planted_sweeps.draw, range(NUM_EXAMPLES)), LARGE, PLAIN, *PAIRS, *DIVERGING]
 pytestmark = pytest.mark.slow_except("grid-4", "grid-1003")
 
 
@@ -408,6 +416,7 @@ def test_the_export_has_the_tables_cells_intervals_and_caveats(sweep):
     if expected.reference:
         assert baselines == expected.baselines, "the export makes the table's comparisons"
     lines = comparison.to_markdown().splitlines()
+    notes = " ".join(comparison._summary.author_notes())
     printed = dict(zip(printed_order(sweep), sweep.rows, strict=True))
 
     def difference(row):
@@ -436,7 +445,9 @@ def test_the_export_has_the_tables_cells_intervals_and_caveats(sweep):
         assert shown_tables.numbers(in_parentheses) == as_printed(difference(row)), (row, text)
         if row in printed:
             caveats = shown_tables.footnotes(printed[row]["method"], sweep.notes)
-            assert shown_tables.footnotes(text, lines) == caveats, row
+            in_paper = shown_tables.footnotes(text, lines)
+            for_author = {caveat for caveat in caveats if caveat in notes}
+            assert in_paper == caveats - for_author, row
         if text.startswith("**"):
             bold.add(row)
 
@@ -449,18 +460,12 @@ def test_the_export_has_the_tables_cells_intervals_and_caveats(sweep):
 
 
 def analysed(sweep, analyse):
-    """Return an analysis. It keeps the folds apart if a run is lost, unlike the other views."""
-    if sweep.design.kind == "folds" and sweep.design.num_lost:
-        table = analyse(str(sweep.root / NAME))
-        assert "data.fold" in table or table.empty
-        return None
     return records_of(analyse(str(sweep.root / NAME)))
 
 
 def test_the_ablation_ranks_the_rows_as_the_table_does(sweep):
     expected = sweep.expected
-    if (table := analysed(sweep, ablation)) is None:
-        return
+    table = analysed(sweep, ablation)
     rows = [row_named(expected, cells["name"], cells) for cells in table]
     assert Counter(rows) == Counter(row for row in expected.rows if row.seeds)
     for group in expected_tables.split(rows, [*filter(None, [sweep.design.condition])]):
@@ -474,30 +479,70 @@ def test_the_ablation_ranks_the_rows_as_the_table_does(sweep):
 
 def test_the_sensitivity_covers_the_whole_grid(sweep):
     design = sweep.design
-    if (table := analysed(sweep, sensitivity)) is None:
-        return
-    rows = [row for row in sweep.expected.rows if row.seeds]
+    table = analysed(sweep, sensitivity)
+    rows = sweep.expected.rows
     rows = [row for row in rows if design.has_swept_reference or not row.is_reference]
     wanted = []
     for key, method in product(design.keys, design.methods):
         own = [row for row in rows if row.method == method]
         for group in expected_tables.split(own, [other for other in design.keys if other != key]):
-            if len(group) > 1:
+            means = [row.mean for row in group if row.seeds]
+            if len(group) > 1 and means:
                 best = min(group, key=lambda row: row.rank[:3])
-                means = [row.mean for row in group]
                 is_tied = sum(row.rank[:3] == best.rank[:3] for row in group) > 1
-                wanted.append((max(means) - min(means), key, None if is_tied else best))
+                spread = max(means) - min(means) if len(means) > 1 else math.nan
+                wanted.append((spread, key, method, None if is_tied else best))
     assert len(table) == len(wanted)
-    for cells, (spread, key, best) in zip(
-        table, sorted(wanted, key=lambda each: -each[0]), strict=True
-    ):
-        assert 100 * cells["range"] == exactly(spread)
-        assert best is None or (cells["setting"], cells["best"]) == (key, best.settings[key])
+    for spread, key, method, best in wanted:
+        assert any(
+            (cells["setting"], cells["name"]) == (key, method)
+            and 100 * cells.get("range", math.nan) == exactly(spread)
+            and (best is None or cells["best"] == best.settings[key])
+            for cells in table
+        ), (key, best)
+
+
+def test_the_lines_of_the_effects_average_the_same_cells(sweep):
+    design = sweep.design
+    figure = sweep.figures.get(f"{NAME}_effects")
+    assert figure or design not in DIVERGING
+    if not figure or "data.name" in design.keys:  # Each dataset then has its own lines.
+        return
+    rows = [row for row in sweep.expected.rows if row.method in design.methods]
+    for key in design.keys:
+        (other,) = {*design.keys} - {key}
+        panels = [axes for axes in figure.axes if axes.get_xlabel() == key]
+        candidates = [
+            averaged
+            for count in range(1, len(design.axes[other]) + 1)
+            for averaged in combinations(design.axes[other], count)
+        ]
+        for axes in panels:
+            assert any(draws_means(axes, rows, key, other, values) for values in candidates), key
+        assert panels or design not in DIVERGING
+
+
+def draws_means(axes, rows, key, other, averaged):
+    """Return whether every point of a panel is its method's mean over these values of `other`."""
+    ticks = [label.get_text() for label in axes.get_xticklabels()]
+    lines = [line for line in axes.lines if not line.get_label().startswith("_")]
+    assert lines
+    for line in lines:
+        for x, y in line.get_xydata():
+            cells = [
+                row
+                for row in rows
+                if is_shown_as(row.method, line.get_label())
+                and is_shown_as(row.settings[key], ticks[int(x)])
+                and row.settings[other] in averaged
+            ]
+            if any(row.lost for row in cells) or y != exactly(fmean(row.mean for row in cells)):
+                return False
+    return True
 
 
 def test_the_communication_curves_end_at_the_means(sweep):
-    if (table := analysed(sweep, communication)) is None:
-        return
+    table = analysed(sweep, communication)
     ends = [cells for cells in table if cells["round"] == planted_sweeps.ROUNDS]
     means = {row_named(sweep.expected, cells["name"], cells): 100 * cells["mean"] for cells in ends}
     assert means == exactly({row: row.mean for row in sweep.expected.rows if row.seeds})

@@ -2,7 +2,7 @@
 
 `fedscale.compare` writes it beside the main table of results. Each cell of the main table is one
 configuration, run with several seeds, and becomes one or more rows of the appendix table. `table`
-builds those rows and adds the caption and the notes.
+builds those rows and adds the caption.
 
 The texts may contain markup, which is later rendered in each output format. `markup.cite` inserts a
 citation, and `markup.plain` turns any value into text without markup.
@@ -12,27 +12,26 @@ from __future__ import annotations
 
 import json
 import math
-import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from fedscale.core.durations import format_duration
 from fedscale.core.folds import FOLD, fold_of
 from fedscale.core.install import DISTRIBUTION
-from fedscale.report.compare import citations
+from fedscale.report.compare import citations, run_warnings
 from fedscale.report.compare.arrangement import Arrangement
 from fedscale.report.compare.caption import stored_note
 from fedscale.report.compare.run import Run
 from fedscale.report.compare.sweeps import Sweeps, by_search, inheritance_note
-from fedscale.report.summary.table_caption import RACE_NOTE
 from fedscale.report.table import markup
 from fedscale.report.table.model import Cell, TextTable
+from fedscale.report.values.objective import metric_title
 from fedscale.store import current
 from fedscale.store.parquet import store
-from fedscale.store.searches import caveats, tuning
+from fedscale.store.searches import caveats
 from fedscale.store.searches.trials import VALIDATION
+from fedscale.store.searches.tuning import Selection
 
 _PACKAGES = {
     DISTRIBUTION: "fedscale",
@@ -45,6 +44,8 @@ _PACKAGES = {
 """The packages whose versions the caption states, and their printed names."""
 _EDGE = "*"
 """The mark after a tuned value that lies at the edge of its search range."""
+_DEVICES = {"cpu": "CPU", "cuda": "GPU"}
+_TIME_UNITS = {"h": 3600, "min": 60, "s": 1}
 
 
 def table(grid: Arrangement, repeat: bool = False) -> TextTable:
@@ -55,24 +56,34 @@ def table(grid: Arrangement, repeat: bool = False) -> TextTable:
             the settings `grid.row_keys` and `grid.column_keys`. `grid.cells` maps a (row, column)
             pair to the runs of that configuration, one per seed.
         repeat: whether every row must stand alone, as in a CSV file. Each row then repeats the
-            cells that describe its configuration, and has the runs' warnings in a further column.
+            cells that describe its configuration, has the tuned settings' keys and exact values,
+            and has the runs' warnings in a further column.
     """
     trial_seconds = _trial_seconds(grid.sweeps)
     # `run.selection` is the result of `--tune` that chose the run's hyperparameters, or None.
     is_tuned = any(run.selection for run in grid.runs)
-    has_warnings_column = repeat and bool(warnings(grid.runs))
+    has_warnings_column = repeat and bool(run_warnings.of_runs(grid.runs))
 
     rows: list[list[str]] = []
     caveats_by_row = {}
     searches = [(place, part) for place, runs in grid.cells.items() for part in by_search(runs)]
-    for (row, column), runs in searches:
+    run_unit, run_times = _times([_mean_seconds(runs) for _, runs in searches])
+    tuning_seconds = [_tuning_seconds(runs[0], trial_seconds) for _, runs in searches]
+    tuning_unit, tuning_times = _times(tuning_seconds)
+    for index, ((row, column), runs) in enumerate(searches):
         caveats_by_row[len(rows)] = grid.caveats(runs)
         name_cells = _name_cells(grid, row + column, runs)
         if grid.averaged_folds and runs[0].selection and fold_of(runs[0].settings):
             name_cells[-1] += f", fold {runs[0].settings[FOLD]}"  # Each has its own search.
-        run_cells = _run_cells(runs, has_warnings_column)
+        seeds = sorted({run.row["seed"] for run in runs if run.is_completed})
+        run_cells = [_seed_ranges(seeds), run_times[index]]
+        if has_warnings_column:
+            run_cells.append("; ".join(run_warnings.of_runs(runs)))
         if is_tuned:
-            search_cells, setting_cells = _tuning_cells(runs[0], trial_seconds)
+            selection = runs[0].selection
+            # `best` lists the best score after each trial.
+            search_cells = [str(len(selection.best)) if selection else "–", tuning_times[index]]
+            setting_cells = _setting_cells(grid, selection, is_exact=repeat)
             rows += _tuned_rows(name_cells, setting_cells, [*search_cells, *run_cells], repeat)
         else:
             rows.append([*name_cells, *run_cells])
@@ -81,8 +92,8 @@ def table(grid: Arrangement, repeat: bool = False) -> TextTable:
     value_headings = []
     if is_tuned:
         name_headings.append("Tuned setting")
-        value_headings += ["Value", "Search range", "Trials", "Tuning time"]
-    value_headings += ["Seeds", "Time per run"]
+        value_headings += ["Value", "Search range", "Trials", f"Tuning time ({tuning_unit})"]
+    value_headings += ["Seeds", f"Time per run ({run_unit})"]
     if has_warnings_column:
         value_headings.append("Warnings")
     return TextTable(
@@ -93,7 +104,7 @@ def table(grid: Arrangement, repeat: bool = False) -> TextTable:
             for index, (name, *texts) in enumerate(rows)
         ],
         caption=" ".join(_caption(grid)),
-        notes=list(_warning_notes(grid)),
+        paper_wording=grid.paper_wording,
     )
 
 
@@ -135,37 +146,44 @@ def sources(loaded: Sweeps, runs: Iterable[Run], keys: Iterable[str]) -> list[ci
     return [*dict.fromkeys(source for source in found if source.key)]
 
 
-def _run_cells(runs: Sequence[Run], with_warnings: bool) -> list[str]:
-    """Return the cells for a configuration's seeds, time per run and, optionally, warnings."""
-    completed = [run for run in runs if run.is_completed]
-    cells = [_seed_ranges(sorted({run.row["seed"] for run in completed})), _mean_time(completed)]
-    if with_warnings:
-        cells.append("; ".join(warnings(runs)))
-    return cells
+def _mean_seconds(runs: Sequence[Run]) -> float:
+    recorded = [run.row.get("seconds") or math.nan for run in runs if run.is_completed]
+    times = [seconds for seconds in recorded if math.isfinite(seconds)]
+    return sum(times) / len(times) if times else math.nan
 
 
-def _tuning_cells(run: Run, trial_seconds: dict[str, float]) -> tuple[list[str], list[list[str]]]:
-    """Return the cells that describe how a run was tuned, with dashes if it was not.
+def _tuning_seconds(run: Run, trial_seconds: Mapping[str, float]) -> float:
+    run_ids = trial_seconds.keys() & (run.selection.trial_runs if run.selection else ())
+    return math.fsum(trial_seconds[run_id] for run_id in run_ids) if run_ids else math.nan
 
-    Returns:
-        The cells [number of trials, tuning time], and a list that has the cells [key, value, search
-        range] for each tuned setting.
-    """
-    dashes = [["–", "–", "–"]]
-    selection = run.selection
-    if selection is None:
-        return ["–", "–"], dashes
-    times = [trial_seconds[run_id] for run_id in {*selection.trial_runs} if run_id in trial_seconds]
-    num_trials = len(selection.best)  # `best` lists the best score after each trial.
-    search_cells = [str(num_trials), format_duration(sum(times), decimals=1) if times else "–"]
-    cells_by_setting = []
+
+def _times(seconds: Sequence[float]) -> tuple[str, list[str]]:
+    """Return the largest unit that suits a column of times, and the cells in that unit."""
+    shortest = min(filter(math.isfinite, seconds), default=0)
+    unit = next((unit for unit, size in _TIME_UNITS.items() if shortest >= size), "s")
+    amounts = [value / _TIME_UNITS[unit] for value in seconds]
+    return unit, ["–" if math.isnan(amount) else f"{amount:.1f}" for amount in amounts]
+
+
+def _setting_cells(
+    grid: Arrangement, selection: Selection | None, is_exact: bool
+) -> list[list[str]]:
+    """Return the cells [setting, value, search range] of each tuned setting, or one of dashes."""
+    if not (selection and selection.chosen):
+        return [["–", "–", "–"]]
+    cells = []
     for key, value in selection.chosen.items():
         mark = _EDGE if key in selection.at_edge else ""
         search_range = markup.plain(selection.ranges.get(key, "–"))
         if key in selection.unvaried:
             search_range += " (one value tried)"
-        cells_by_setting.append([markup.plain(key), _number(value) + mark, search_range])
-    return search_cells, cells_by_setting or dashes
+        if is_exact:
+            cells.append([markup.plain(key), markup.plain(value) + mark, search_range])
+        else:
+            title = grid.titles.of_key(key, beside=selection.chosen)
+            text = _number(value) if isinstance(value, float) else grid.titles.of_value(key, value)
+            cells.append([title, text + mark, search_range])
+    return cells
 
 
 def _tuned_rows(
@@ -191,12 +209,14 @@ def _caption(grid: Arrangement) -> Iterator[str]:
     selections = [run.selection for run in runs if run.selection]
     yield f"{'Tuned hyperparameters, seeds' if selections else 'Seeds'} and wall-clock times."
     yield from _citation_sentences(grid)
-    metrics = markup.plain(", ".join(dict.fromkeys(chosen.metric for chosen in selections)))
+    titles = (_metric_title(chosen.metric) for chosen in selections)
+    metrics = markup.plain(", ".join(dict.fromkeys(titles)))
     if any(selection.tuner == "race" for selection in selections):
         yield (
             f"The trials were scored by {metrics} on validation data, with seeds that the test "
-            f"runs do not use. {RACE_NOTE} The tuning time is the sum over the trials and "
-            "these further runs."
+            "runs do not use. The best trials were repeated with further seeds, and ranked first "
+            "by the stability of training and then by their mean score. The tuning time covers "
+            "all these runs."
         )
     elif selections:
         yield (
@@ -205,9 +225,9 @@ def _caption(grid: Arrangement) -> Iterator[str]:
         )
     yield from _protocol_sentences(grid)
     # If tuned values were taken from elsewhere, such as another sweep, this sentence says so.
-    yield from inheritance_note(runs)
-    # This sentence names the configurations in which no trial has beaten the starting values.
-    yield from tuning.unimproved_note(_unimproved_titles(grid))
+    yield from inheritance_note(runs, for_paper=True)
+    if unimproved := "; ".join(dict.fromkeys(_unimproved_titles(grid))):
+        yield f"No trial beat the starting values of {unimproved}."
     if any(selection.at_edge for selection in selections):
         yield f"{_EDGE} At the edge of the range."
     # A stored run is a benchmark's baseline, whose results come with the package. The first
@@ -217,12 +237,18 @@ def _caption(grid: Arrangement) -> Iterator[str]:
         yield from caveats.sentences(run.settings["benchmark"] for run in runs)
     facts = {
         "Software": _software_versions(runs),
-        "Revision of fedscale": _distinct_texts(runs, "revision"),
-        "Device": _distinct_texts(runs, "device"),
+        "Device": [_DEVICES.get(name, name) for name in _distinct_texts(runs, "device")],
     }
     for title, texts in facts.items():
         if texts:
             yield markup.plain(f"{title}: {', '.join(texts)}.")
+
+
+def _metric_title(column: str) -> str:
+    """Return a title such as "local accuracy" for "accuracy_own_mean"."""
+    name = column.removesuffix("_mean")
+    title = metric_title(name.removesuffix("_own")).replace("_", " ")
+    return f"local {title}" if name.endswith("_own") else title
 
 
 def _protocol_sentences(grid: Arrangement) -> Iterator[str]:
@@ -254,7 +280,11 @@ def _citation_sentences(grid: Arrangement) -> Iterator[str]:
         cited["Method"] = methods
     for title, papers in cited.items():
         if any(paper.key for paper in papers):
-            names = (markup.plain(paper.title) + markup.cite(paper.key) for paper in papers)
+            key = "data.name" if title == "Data" else ""
+            names = (
+                markup.plain(grid.titles.of_name(key, paper.title)) + markup.cite(paper.key)
+                for paper in papers
+            )
             yield f"{title}: {', '.join(names)}."
 
 
@@ -286,32 +316,15 @@ def _software_versions(runs: Sequence[Run]) -> list[str]:
     return texts
 
 
-def _warning_notes(grid: Arrangement) -> Iterator[str]:
-    """Yield each warning once, with the configurations whose runs gave it."""
-    for text, titles in grid.titles_by_note(warnings).items():
-        concerns_all = len(titles) > 1 and len(titles) == len(grid.cells)
-        subject = "all rows" if concerns_all else "; ".join(titles)
-        yield f"Warning for {subject}: {text.rstrip('.')}."
-
-
-def warnings(runs: Iterable[Run]) -> list[str]:
-    """Return the distinct warnings of runs, such as those of one configuration's seeds."""
-    texts = _distinct_texts([*runs], "warnings")
-    # A run stores its warnings as one text, such as "local.lr=10: cause; remedy; rounds: cause".
-    # A semicolon starts a new warning only if "KEY: " or "KEY=VALUE: " follows it.
-    separator = r"; (?=[\w.]+(?:=[^\s;]+)?: )"
-    parts = (part for text in texts for part in re.split(separator, text))
-    return [*dict.fromkeys(map(markup.plain, parts))]
-
-
 def _distinct_texts(runs: Sequence[Run], column: str) -> list[str]:
     """Return the distinct non-empty texts that the runs have in a column of their records."""
     values = (run.row.get(column) for run in runs)
     return [*dict.fromkeys(value for value in values if isinstance(value, str) and value)]
 
 
-def _number(value: object) -> str:
-    return f"{value:.4g}" if isinstance(value, float) else markup.plain(value)
+def _number(value: float) -> str:
+    """Write a tuned value with three significant digits."""
+    return f"{value:#.3g}".removesuffix(".") if value else "0"
 
 
 def _seed_ranges(seeds: Sequence[int]) -> str:
@@ -322,9 +335,3 @@ def _seed_ranges(seeds: Sequence[int]) -> str:
     for start, end in zip(starts, ends, strict=True):
         spans.append(f"{start}–{end}" if end > start else str(start))
     return ", ".join(spans) or "–"
-
-
-def _mean_time(runs: Sequence[Run]) -> str:
-    recorded = [run.row.get("seconds") or math.nan for run in runs]
-    times = [seconds for seconds in recorded if math.isfinite(seconds)]
-    return format_duration(sum(times) / len(times), decimals=1) if times else "–"

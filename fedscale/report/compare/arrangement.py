@@ -28,7 +28,7 @@ from fedscale.config import ConfigError
 from fedscale.config.matching import matches
 from fedscale.core.folds import FOLD, fold_of
 from fedscale.report.compare import citations, sweeps
-from fedscale.report.compare.run import CLIENT, Run
+from fedscale.report.compare.run import CLIENT, SPLIT, Run
 from fedscale.report.compare.sweeps import Sweeps
 from fedscale.report.compare.titles import SELECTOR_SUFFIXES, STORED, Titles
 from fedscale.report.notes.evidence import Evidence
@@ -128,6 +128,28 @@ class Arrangement:
     def caveats(self, runs: Sequence[Run]) -> list[str]:
         """Return the sentences that qualify a cell with these runs."""
         return [*map(markup.plain, self.evidence.caveats([run.id for run in runs]))]
+
+    @cached_property
+    def paper_wording(self) -> dict[str, str]:
+        """How a paper words those `caveats` that address the author."""
+        reworded = self.evidence.paper_wording.items()
+        return {markup.plain(text): markup.plain(wording) for text, wording in reworded}
+
+    @cached_property
+    def splits(self) -> list[str]:
+        """The distinct splits on which the table's runs were evaluated."""
+        return splits_of(self.runs)
+
+    def split_title(self, runs: Iterable[Run]) -> str:
+        """Name the split of some runs, unless the table has only one or its keys name it."""
+        if len(self.splits) < 2 or SPLIT in self.keys:
+            return ""
+        return f"{' or '.join(splits_of(runs))} set"
+
+    def subject(self, titles: Sequence[str]) -> str:
+        """Join the names of the cells that a note concerns."""
+        concerns_all = len(titles) > 1 and len(titles) == len(self.cells)
+        return "all rows" if concerns_all else "; ".join(titles)
 
     def settings_at(self, place: Place) -> dict[str, Any]:
         """Return a cell's value of each row key and column key."""
@@ -316,6 +338,17 @@ class Arrangement:
         tuned_keys = {name for run in runs if run.selection for name in run.selection.chosen}
         explained = {*self.row_keys, *shown_components, *tuned_keys}
         return key in explained or _component(key) in explained
+
+
+def splits_of(runs: Iterable[Run]) -> list[str]:
+    """Return the distinct splits on which the runs were evaluated."""
+    return [*dict.fromkeys(run.settings[SPLIT] for run in runs)]
+
+
+def mixes_splits(runs: Iterable[Run], column_keys: Sequence[str]) -> bool:
+    """Return whether a column with these keys would hold the scores of several splits."""
+    pairs = {(tuple(map(run.settings.get, column_keys)), run.settings[SPLIT]) for run in runs}
+    return len(pairs) > len({column for column, _ in pairs})
 
 
 def _component(key: str) -> str:

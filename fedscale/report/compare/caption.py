@@ -7,13 +7,13 @@ settings that the table itself shows.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import pandas as pd
 
 from fedscale.report.compare import citations, clients, folds
 from fedscale.report.compare.arrangement import Arrangement
-from fedscale.report.compare.run import Run
+from fedscale.report.compare.run import SPLIT, Run
 from fedscale.report.compare.sweeps import inheritance_note
 from fedscale.report.compare.titles import STORED
 from fedscale.report.compare.values import Quantity
@@ -80,7 +80,16 @@ def about_samples(grid: Arrangement, quantities: Sequence[Quantity]) -> Iterator
         yield "A held-out client does not train, and its samples are the test set."
     if grid.sweeps.by_client:  # The table shows per-client scores, which need explaining.
         yield from clients.caption(grid.sweeps, quantities)
-    yield from _partial_data(grid)
+    for sentence in _partial_data(grid):
+        yield _with_dataset_titles(grid, sentence)
+
+
+def _with_dataset_titles(grid: Arrangement, sentence: str) -> str:
+    for name in {subset.name for subset in subsets.subsets(grid.evidence.runs)}:
+        title = grid.titles.of_value("data.name", name)
+        for ending in ",. ":
+            sentence = sentence.replace(f" of {name}{ending}", f" of {title}{ending}")
+    return sentence
 
 
 def evaluation_note(grid: Arrangement, last: int, num_seeds: int, final: bool) -> str:
@@ -94,14 +103,26 @@ def evaluation_note(grid: Arrangement, last: int, num_seeds: int, final: bool) -
     """
     evaluation = finals.reported_round(grid.sweeps.rounds, last).capitalize()
     seeds = f"mean ± standard deviation over {num_seeds} seeds" if num_seeds > 1 else "one seed"
-    split = scores.split_name(grid.sweeps.rounds)
-    note = f"{evaluation if final else 'Evaluated'} on the {split} set; {seeds}."
+    note = f"{evaluation if final else 'Evaluated'} on {_evaluated_data(grid)}; {seeds}."
     return " ".join([note, *folds.caption(grid)])
 
 
+def _evaluated_data(grid: Arrangement) -> str:
+    """Return "the test set" or, if the columns differ in their splits, those of each."""
+    if len(grid.splits) < 2 or SPLIT in grid.keys:
+        return f"the {' or '.join(grid.splits)} set"
+    columns: dict[str, list[str]] = {}
+    for place, runs in grid.cells.items():
+        title = grid.title_at(place, grid.column_keys)
+        columns.setdefault(runs[0].settings[SPLIT], []).append(title)
+    parts = (f"the {split} set ({'; '.join(dict.fromkeys(own))})" for split, own in columns.items())
+    return " and ".join(parts)
+
+
 def problems(grid: Arrangement) -> list[str]:
-    """Return the caption's sentences that limit how far these results can be compared."""
-    return [*_unequal_settings(grid), *_partial_data(grid), *_stored_remarks(grid)]
+    """Return the sentences that limit how far these results can be compared, for the author."""
+    unequal_settings = _unequal_settings(grid, ", ".join)
+    return [*unequal_settings, *_partial_data(grid), *_stored_remarks(grid)]
 
 
 def _partial_data(grid: Arrangement) -> list[str]:
@@ -117,17 +138,21 @@ def about_settings(grid: Arrangement) -> Iterator[str]:
     if any(is_tuned):
         subject = "Hyperparameters" if all(is_tuned) else "Some rows' hyperparameters"
         yield f"{subject} were tuned on validation data."
-    yield from inheritance_note(runs)  # It names the source of values tuned elsewhere.
-    yield from _unequal_settings(grid)
+    yield from inheritance_note(runs, for_paper=True)
+
+    def titles(keys: Sequence[str]) -> str:
+        return ", ".join(grid.titles.of_key(key, beside=keys) for key in keys)
+
+    yield from _unequal_settings(grid, titles)
 
 
-def _unequal_settings(grid: Arrangement) -> Iterator[str]:
+def _unequal_settings(grid: Arrangement, listed: Callable[[Sequence[str]], str]) -> Iterator[str]:
     if changed_keys := _overridden_keys(grid.runs, grid.keys):
-        yield markup.plain(f"Changed from the benchmark: {', '.join(changed_keys)}.")
+        yield f"Changed from the benchmark: {listed(changed_keys)}."
     # These are settings of the experiment, such as `rounds`, that differ without being shown.
     if unequal_keys := grid.unequal_conditions():
         more = " and other settings" if len(unequal_keys) > 4 else ""
-        yield markup.plain(f"The compared runs differ in {', '.join(unequal_keys[:4])}{more}.")
+        yield f"The compared runs differ in {listed(unequal_keys[:4])}{more}."
 
 
 def _overridden_keys(runs: Sequence[Run], shown_keys: Sequence[str]) -> list[str]:

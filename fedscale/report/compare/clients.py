@@ -92,9 +92,9 @@ def _load(sweeps: Sweeps) -> pd.DataFrame:
         # A run that several sweeps share is taken from only one of them.
         belongs_to_sweep = rows["run_id"].map(sweep_of_run) == sweep
         tables.append(rows[belongs_to_sweep].dropna(axis=1, how="all"))
-    table = pd.concat(tables, ignore_index=True)
+    table = pd.concat(tables, ignore_index=True) if tables else pd.DataFrame()
     if table.empty:
-        raise ConfigError(f"{CLIENT}: these runs evaluated no clients; remove this key")
+        raise ConfigError(f"{CLIENT}: no completed run has evaluated clients; remove this key")
     return table
 
 

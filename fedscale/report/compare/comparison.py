@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -19,14 +20,14 @@ from matplotlib.figure import Figure
 from fedscale.config import ConfigError
 from fedscale.report.compare import clients, sweeps
 from fedscale.report.compare import values as quantities
-from fedscale.report.compare.arrangement import Arrangement
+from fedscale.report.compare.arrangement import Arrangement, mixes_splits
 from fedscale.report.compare.figure import Plot
 from fedscale.report.compare.paper_files import render_figure, write_paper_files
-from fedscale.report.compare.run import CLIENT
+from fedscale.report.compare.run import CLIENT, SPLIT
 from fedscale.report.compare.summary import Summary
 from fedscale.report.notes import merged
 from fedscale.report.options import ReportOptions, checked_options
-from fedscale.report.table import floats, latex, typesetting
+from fedscale.report.table import floats, latex, markup, typesetting
 from fedscale.report.values import scores
 
 
@@ -59,7 +60,8 @@ def compare(
         last: Average each run's last evaluations instead of taking only the final one.
         target: Add the rounds and bytes needed to reach this score (accuracy in percent), or each
             of several.
-        at: Add the values, except for costs, as they were in these rounds.
+        at: Add the values, except for costs, as they were in these rounds. These include the
+            unfinished runs that have reached the round, and are then marked.
         mean: A key of the rows or columns, such as "data.name", whose mean is added.
 
     Raises:
@@ -119,6 +121,8 @@ def arrange(
     folders = {loaded.folder_of(run) for run in loaded.runs}
     diverged = merged.diverged_keys(folders, [run.settings for run in loaded.runs])
     row_keys = [*row_keys, *(key for key in diverged if key not in keys)]
+    if SPLIT not in keys and mixes_splits(loaded.runs, column_keys):
+        column_keys = [*column_keys, SPLIT]
     if is_by_client:
         if options.last > 1 and any(run.is_stored for run in loaded.runs):
             raise ConfigError(
@@ -188,6 +192,9 @@ def _default_values(loaded: sweeps.Sweeps) -> list[str]:
 class Comparison:
     """The table that `compare` returns, which notebooks display, and what belongs with it.
 
+    The exports leave out the notes that address the author, such as the runs' warnings. The first
+    export prints these to stderr, and a notebook shows them below the table.
+
     Examples:
         >>> import fedscale as fs
         >>> small = {"backbone.name": "mlp", "data.clients": 4, "data.train_size": 200}
@@ -203,12 +210,23 @@ class Comparison:
         self._summary = _summary
         self._grid = _summary.grid
         self._table = _summary.table
+        self._has_told_author = False
 
     def __repr__(self) -> str:
-        return self.to_markdown()
+        notes = [f"{markup.to_markdown(note)}\n" for note in self._summary.author_notes()]
+        return "\n".join([self._markdown(), *notes])
 
     def _repr_markdown_(self) -> str:
-        return self.to_markdown()
+        return repr(self)
+
+    def _markdown(self) -> str:
+        return typesetting.markdown(self._table.for_paper())
+
+    def _tell_author(self) -> None:
+        if not self._has_told_author:
+            for note in self._summary.author_notes():
+                print(markup.to_text(note), file=sys.stderr)
+        self._has_told_author = True
 
     def to_frame(self, statistic: str = "mean") -> pd.DataFrame:
         """Return the table's numbers unrounded, with accuracies in percent and sizes in bytes.
@@ -220,7 +238,8 @@ class Comparison:
 
     def to_markdown(self) -> str:
         """Return the table and its caption as Markdown."""
-        return typesetting.markdown(self._table)
+        self._tell_author()
+        return self._markdown()
 
     def to_latex(self, name: str = "results") -> str:
         """Return the table as a LaTeX float that fits a two-column document.
@@ -229,6 +248,7 @@ class Comparison:
             name: The float gets the label `tab:NAME`.
         """
         source = floats.latex(self._table, _checked(name))
+        self._tell_author()
         latex.warn_of_problems(name, [source])
         return source
 
@@ -258,10 +278,15 @@ class Comparison:
             x: As in `figure`.
             width: As in `figure`.
         """
+        paths = self._write(name, panels, x, width)
+        self._tell_author()
+        return paths
+
+    def _write(self, name: str, panels: str | Sequence[str], x: str, width: str) -> list[str]:
         name = _checked(name or "-".join(self._grid.sweeps.names)[:80])
         table_files = {
             f"{name}.tex": floats.latex(self._table, name),
-            f"{name}.md": self.to_markdown(),
+            f"{name}.md": self._markdown(),
             f"{name}.csv": typesetting.csv(self._table),
         }
         figure_files: dict[str, bytes] = {}

@@ -102,7 +102,7 @@ def _over_seeds(
     `points` has the index of the sweeps' `rounds`, but may lack some of those records.
     """
     rounds = grid.sweeps.rounds
-    own = rounds[rounds["run_id"].isin([run.id for run in runs])]
+    own = rounds[rounds["run_id"].isin([run.id for run in runs if run.is_completed])]
     own = own.assign(x=points["x"], y=points["y"])
     if folds := of_cell(grid, runs):
         own = seed_means(own, ["round"], ["x", "y"], dict.fromkeys(of_runs(own), folds))

@@ -153,6 +153,8 @@ class Plot:
             else:
                 handles |= points.draw(self.data, axes, panel)
             title = self.grid.titles.of_position(self.data.panel_keys, panel.condition)
+            runs = [run for cell in self.data.panel_samples(panel) for run in self.grid.cells[cell]]
+            title = ", ".join(filter(None, [title, self.grid.split_title(runs)]))
             _style_panel(axes, markup.to_plot(title), gridlines="x" if self.x == ROWS else "both")
         return handles
 
@@ -169,8 +171,9 @@ class Plot:
         whole = self.grid.without_clients()
         if lost := lost_runs.listed(_lost_entries(whole)):
             sentences.append(f"{capitalize(lost)}.")
-        titles_by_caveat = whole.titles_by_note(whole.caveats)
-        sentences += [f"{'; '.join(titles)}: {text}" for text, titles in titles_by_caveat.items()]
+        for text, titles in whole.titles_by_note(whole.caveats).items():
+            if wording := whole.paper_wording.get(text, text):
+                sentences.append(f"{'; '.join(titles)}: {wording}")
         return " ".join(sentences)
 
     def _default_x(self, quantities: Sequence[Quantity]) -> str:

@@ -39,7 +39,8 @@ def samples(grid: Arrangement, key: str, cells: Samples) -> Samples:
             if key == FOLD:
                 mean = _over_folds(grid, present, mean)
             runs = [run for place in places for run in grid.cells[place]]
-            means[mean_place] = replace(mean, caveats=grid.caveats(runs))
+            note = next((sample.note for sample in present.values() if sample.note), "")
+            means[mean_place] = replace(mean, note=note, caveats=grid.caveats(runs))
     return means
 
 

@@ -121,9 +121,7 @@ def export(
         mean=flags["mean"],
         **summary,
     )
-    paths = comparison.save(
-        flags["name"], panels=flags["panels"], x=flags["x"], width=_WIDTHS[form]
-    )
+    paths = comparison._write(flags["name"], flags["panels"], flags["x"], _WIDTHS[form])
     print_table(terminal(), comparison._table)
     for value in comparison._summary.quantities:
         if value.best is None:

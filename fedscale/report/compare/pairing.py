@@ -56,7 +56,7 @@ def obstacle(grid: Arrangement, cells: RunsByCell, baseline: Baseline) -> str:
     keys = [key for key in grid.keys if key not in baseline]
     if keys and any(_datasets(runs) in own_datasets for runs in others):
         return " and ".join(map(grid.titles.of_key, keys))
-    return "dataset"
+    return "dataset and split" if len(grid.splits) > 1 else "dataset"
 
 
 def _datasets(runs: Sequence[Run]) -> set[str]:

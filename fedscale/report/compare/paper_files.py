@@ -114,6 +114,6 @@ def _appendix_files(grid: Arrangement, name: str) -> dict[str, str]:
     data = with_stored_remarks(typesetting.text_frame(repeated), grid)
     return {
         f"{name}_appendix.tex": floats.latex(table, f"{name}_appendix"),
-        f"{name}_appendix.md": typesetting.markdown(table),
+        f"{name}_appendix.md": typesetting.markdown(table.for_paper()),
         f"{name}_appendix.csv": typesetting.csv(replace(repeated, data=data)),
     }

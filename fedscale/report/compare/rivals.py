@@ -12,11 +12,11 @@ from fedscale.config import ConfigError
 from fedscale.config.matching import matches
 from fedscale.core.folds import FOLD, FOLDS
 from fedscale.report.compare.arrangement import Arrangement, Place, Position
-from fedscale.report.compare.run import CLIENT
+from fedscale.report.compare.run import CLIENT, SPLIT
 from fedscale.report.compare.titles import MEAN, STORED
 from fedscale.store.experiments import defines_experiment
 
-PROBLEM_KEYS = (CLIENT, "benchmark", "data.name", "data.test_client", FOLD, FOLDS)
+PROBLEM_KEYS = (CLIENT, SPLIT, "benchmark", "data.name", "data.test_client", FOLD, FOLDS)
 
 Baseline = Mapping[str, object]
 """The values of the keys in which a cell's baseline differs from it, as in {"method": "fedavg"}."""

@@ -6,11 +6,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from fedscale.report.values.rank import ENDED
 from fedscale.store.searches import baselines
 from fedscale.store.searches.tuning import Selection
 
 CLIENT = "client"
 """The key by which a table shows the results of each client separately."""
+SPLIT = "split"
+"""The key of the data on which a run was evaluated, such as "validation"."""
 
 
 @dataclass(frozen=True)
@@ -38,6 +41,11 @@ class Run:
     def is_completed(self) -> bool:
         """Whether the run has a result."""
         return bool(self.row["status"] == "completed")
+
+    @property
+    def is_unfinished(self) -> bool:
+        """Whether the run is still running, or was stopped or pruned."""
+        return self.row["status"] not in ENDED
 
     @property
     def client(self) -> str | None:

@@ -27,6 +27,8 @@ Samples = dict[tuple[Position, Position], Sample]
 
 A `Position` identifies a row or column of the grid by its settings' values, as in ("fedprox", 0.1).
 """
+UNFINISHED = "unfinished"
+"""The note of a cell whose value at a round includes runs that have not finished."""
 
 
 def cell_samples(grid: Arrangement, quantity: Quantity, last: int) -> Samples:
@@ -44,11 +46,13 @@ def cell_samples(grid: Arrangement, quantity: Quantity, last: int) -> Samples:
             if runs[0].client != client:  # All runs of a cell belong to the same client.
                 continue
             folds = of_cell(grid, runs)
+            # At a given round, an unfinished run counts as soon as it has reached that round.
+            early = {run.id for run in runs if run.is_unfinished and quantity.at} & finals.keys()
             run_values = [
                 RunValue(
                     run.id,
                     run.row["seed"],
-                    run.row["status"],
+                    "completed" if run.id in early else run.row["status"],
                     finals.get(run.id, math.nan),
                     worst.get(run.id, math.nan),
                     curves.get(run.id),
@@ -61,7 +65,7 @@ def cell_samples(grid: Arrangement, quantity: Quantity, last: int) -> Samples:
             is_unscored = not sample.by_seed and any(run.is_completed for run in runs)
             if is_unscored and quantity.column in values.TO_TARGET:
                 sample = replace(sample, missing=sample.missing or "not reached")
-            samples[cell] = sample
+            samples[cell] = replace(sample, note=UNFINISHED) if early else sample
     return with_client_means(grid, {cell: samples[cell] for cell in grid.cells})
 
 

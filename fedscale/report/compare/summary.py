@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 import pandas as pd
 
 from fedscale.config import ConfigError
-from fedscale.report.compare import folds, means, pairing
+from fedscale.report.compare import folds, means, pairing, run_warnings
 from fedscale.report.compare import rivals as rival_rows
 from fedscale.report.compare.arrangement import Arrangement, Place, Position
 from fedscale.report.compare.caption import (
@@ -35,18 +35,20 @@ from fedscale.report.compare.caption import (
     with_stored_remarks,
 )
 from fedscale.report.compare.effort_notes import effort_notes
-from fedscale.report.compare.run import CLIENT, Run
-from fedscale.report.compare.samples import Samples, cell_samples
+from fedscale.report.compare.run import CLIENT, SPLIT, Run
+from fedscale.report.compare.samples import UNFINISHED, Samples, cell_samples
+from fedscale.report.compare.sweeps import inheritance_note
 from fedscale.report.compare.titles import STORED, Aggregate, capitalize
 from fedscale.report.compare.values import Quantity
 from fedscale.report.notes import decisions
 from fedscale.report.notes import footnotes as footnote_marks
 from fedscale.report.summary import note_columns
 from fedscale.report.table import markup
-from fedscale.report.table.cells import RISING, Style, format_column, states_seed_count
+from fedscale.report.table.cells import RISING, Style, format_column, states_seed_count, uniform
 from fedscale.report.table.model import Cell, TextTable
 from fedscale.report.table.samples import Sample, paired_differences, with_differences
 from fedscale.report.values import finals, intervals, scores
+from fedscale.report.values.rank import LOST
 from fedscale.store.searches.tuning import Selection
 
 _ARROWS = {"max": " ↑", "min": " ↓", None: ""}
@@ -92,7 +94,7 @@ class Summary:
             cells = self._value_cells(quantity, divisor)
             for _, position in columns:
                 terms = map(grid.titles.term, grid.column_keys, position)  # such as "α = 0.1"
-                levels = [title + _ARROWS[quantity.best], *terms]
+                levels = [title + _ARROWS[quantity.best], *terms, *self._split_heading(position)]
                 headings.append(_marked(levels, column_marks.get(position, "")))
                 cells_by_column.append(
                     [cells.get((row, position), Cell("–")) for row in self._rows]
@@ -103,19 +105,60 @@ class Summary:
             names = _marked(map(grid.titles.of_value, grid.row_keys, row), row_marks.get(row, ""))
             rows.append([*map(Cell, names), *value_cells])
         all_cells = [cell for row in rows for cell in row]
-        remarks = [*self._about_gaps()]
-        caption = [*self.about_runs(), *self._about_cells(all_cells), *remarks]
+        marks = [*self._about_marks()]
+        caption = [*self.about_runs(), *self._about_cells(all_cells), *marks]
+        caveats = self._interval_caveats()
+        wording = {
+            **grid.paper_wording,
+            **footnote_marks.paper_wording(footnotes),
+            **intervals.paper_wording(caveats),
+        }
+        decided = decisions.one_line(self._decided())
         return TextTable(
             stubs=[grid.titles.of_key(key, heading=True) for key in grid.row_keys],
             headings=headings,
             rows=rows,
             caption=" ".join(caption),
             notes=footnotes,
-            caveats=self._interval_caveats(),
-            problems=[*decisions.one_line(self._decided()), *remarks, *problems(grid)],
+            caveats=caveats,
+            paper_wording=wording,
+            problems=[*decided, *marks, *problems(grid), *self._for_author],
             legend=" ".join(self._legend()),
             data=self.flat_frame(),
         )
+
+    def _split_heading(self, column: Position) -> list[str]:
+        """Return a further level of a column's heading, if the columns differ in their splits."""
+        runs = [run for (_, other), own in self._runs.items() if other == column for run in own]
+        return [*filter(None, [self.grid.split_title(runs)])]
+
+    @cached_property
+    def _for_author(self) -> list[str]:
+        """The sentences that a terminal prints below the table, and that no paper has."""
+        grid = self.grid
+        sentences = [*grid.sweeps.notes, *inheritance_note(grid.runs, for_paper=False)]
+        if self._baseline and self._comparable_runs and not self._pairs:
+            unshared = pairing.obstacle(grid, self._comparable_runs, self._baseline)
+            sentences.append(
+                f"No difference is given, because no other cell shares the baseline's {unshared}."
+            )
+        if any(sample.missing for sample in self._with_values):
+            sentences.append("A cell with a diverged or failed run is never bold.")
+        return [*sentences, *run_warnings.sentences(grid.without_clients())]
+
+    def author_notes(self) -> list[str]:
+        """Return what the table's author must know besides the text of the paper."""
+        wording = self.table.paper_wording
+        whole = self.grid.without_clients()
+        notes = [
+            f"{capitalize(whole.subject(titles))}: {text}"
+            for text, titles in whole.titles_by_note(whole.caveats).items()
+            if text in wording
+        ]
+        notes += [text for text in self.table.notes if text in wording]
+        if self._pairs and not self._has_differences:
+            notes.append(_NEEDS_SEEDS)
+        return [*notes, *self._for_author]
 
     @cached_property
     def _runs(self) -> dict[Place, list[Run]]:
@@ -168,10 +211,10 @@ class Summary:
 
     def _value_cells(self, quantity: Quantity, divisor: float) -> dict[Place, Cell]:
         samples = self._compared if quantity is self.quantities[0] else self._samples[quantity]
+        style = uniform(_style(quantity, divisor), samples.values())
         cells: dict[Place, Cell] = {}
         for group in rival_rows.groups(self.grid, samples, rival_rows.ranked_keys(self.grid)):
-            rivals = {place: samples[place] for place in group}
-            cells |= format_column(rivals, _style(quantity, divisor), self.seeds)
+            cells |= format_column({place: samples[place] for place in group}, style, self.seeds)
         return cells
 
     @cached_property
@@ -368,35 +411,30 @@ class Summary:
             if self.grid.sweeps.is_adaptive:
                 reasons.append("adaptive stopping")
             corrected = f", corrected for {' and '.join(reasons)}" if reasons else ""
-            needed = "" if self._has_folds else ", given at least 3 common seeds"
-            yield (
-                f"In parentheses{needed}: {difference}, with its 95 % confidence "
-                f"interval{corrected}."
-            )
+            yield f"In parentheses: {difference}, with its 95 % confidence interval{corrected}."
             _, covered = self._coverage
             yield covered
         elif self._has_differences:
             yield f"In parentheses: {difference}."
-        elif self._pairs:
-            yield _NEEDS_SEEDS
 
-    def _about_gaps(self) -> Iterator[str]:
-        """Yield the sentences on missing differences, seeds and rounds."""
-        if self._baseline and not self._pairs:
-            unshared = pairing.obstacle(self.grid, self._comparable_runs, self._baseline)
-            yield f"No difference is given, because no other cell shares the baseline's {unshared}."
+    @cached_property
+    def _with_values(self) -> list[Sample]:
+        samples = (sample for cells in self._samples.values() for sample in cells.values())
+        return [sample for sample in samples if sample.by_seed]
+
+    def _about_marks(self) -> Iterator[str]:
+        """Yield the sentences on a shared baseline, and on the seeds and rounds of some cells."""
         if keys := self._unmatched_keys:
             titles = " and ".join(map(self.grid.titles.of_key, keys))
             yield f"The baseline ran with one {titles}, and is compared with the others too."
-        with_values = [
-            sample
-            for samples in self._samples.values()
-            for sample in samples.values()
-            if sample.by_seed
-        ]
-        if any(states_seed_count(sample, self.seeds) for sample in with_values):
-            yield "n: the seeds with a value. A cell is not ranked if a finished seed has none."
-        if any(sample.is_rising for sample in with_values):
+        counted = [sample for sample in self._with_values if states_seed_count(sample, self.seeds)]
+        if counted:
+            causes = [status for status in LOST if any(cell.missing == status for cell in counted)]
+            omitted = f", without the runs that {' or '.join(causes)}" if causes else ""
+            yield f"n is the number of seeds in a cell{omitted}."
+        if any(sample.note == UNFINISHED for sample in self._with_values):
+            yield f"Values marked as {UNFINISHED} include runs that have not completed training."
+        if any(sample.is_rising for sample in self._with_values):
             yield f"{RISING} Still rising at the last round."
 
     def frame(self, statistic: str) -> pd.DataFrame:
@@ -430,7 +468,7 @@ class Summary:
         """
         if key == "value" or not isinstance(entry, str | Aggregate):
             return entry
-        return markup.to_text(self.grid.titles.of_value(key, entry))
+        return markup.to_text(self.grid.titles.in_frame(key, entry))
 
     def flat_frame(self) -> pd.DataFrame:
         """Return the table for a CSV file: each column's mean, standard deviation and seeds.
@@ -439,12 +477,13 @@ class Summary:
         the paired differences.
         """
         frames = {"": self.frame("mean"), "_std": self.frame("std"), "_seeds": self.frame("seeds")}
-        columns = {}
+        columns: dict[str, Any] = {}
         for index, column in enumerate(self._columns):
             condition = self._condition(column.position)
             # The resulting names look like "accuracy_std data.alpha=0.1".
             for suffix, frame in frames.items():
                 columns[column.quantity.name + suffix + condition] = frame.iloc[:, index]
+            columns |= self._marks_in_csv(column)
         row_notes = [self._row_notes.get(row, footnote_marks.Note()) for row in self._rows]
         notes = _effort_columns(row_notes)
         for position, note in self._column_notes.items():
@@ -452,6 +491,19 @@ class Summary:
                 notes[name + self._condition(position)] = texts
         table = pd.DataFrame(columns).reset_index().assign(**notes)
         return with_stored_remarks(table, self.grid).assign(**self._difference_columns())
+
+    def _marks_in_csv(self, column: _Column) -> dict[str, Any]:
+        """Return the CSV columns with a column's split and its unfinished cells, where needed."""
+        quantity, position = column
+        samples = self._samples[quantity]
+        notes = [samples.get((row, position), Sample({})).note for row in self._rows]
+        marks: dict[str, Any] = {}
+        if UNFINISHED in notes:
+            marks[UNFINISHED] = [note == UNFINISHED for note in notes]
+        for title in self._split_heading(position):
+            marks[SPLIT] = title.removesuffix(" set")
+        condition = self._condition(position)
+        return {f"{quantity.name}_{name}{condition}": values for name, values in marks.items()}
 
     def _difference_columns(self) -> dict[str, list[float]]:
         """Return the paired differences and the half-widths of their intervals, by CSV column."""

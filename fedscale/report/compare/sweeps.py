@@ -9,6 +9,7 @@ key is the dotted name of a setting, such as "data.alpha", or one of "method", "
 from __future__ import annotations
 
 import difflib
+import re
 import warnings
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -25,14 +26,14 @@ from fedscale.core import rounding
 from fedscale.core.folds import fold_of
 from fedscale.core.install import PACKAGE_FOLDER
 from fedscale.report import tables
-from fedscale.report.compare import citations, references
-from fedscale.report.compare.run import Run
+from fedscale.report.compare import citations, references, run_lengths
+from fedscale.report.compare.run import SPLIT, Run
 from fedscale.report.figures import legends
 from fedscale.report.options import ReportOptions
 from fedscale.report.search import tuning
 from fedscale.report.sweep_names import recorded_sweeps, with_valid_runs
 from fedscale.report.table import markup
-from fedscale.report.values import components, objective, sequential
+from fedscale.report.values import components, objective, scores, sequential
 from fedscale.report.values.view import SweepView
 from fedscale.store.current import split_folder, with_common_hashes
 from fedscale.store.history.reruns import REPETITION_KEYS
@@ -41,7 +42,7 @@ from fedscale.store.parquet import store
 from fedscale.store.searches import baselines
 from fedscale.store.searches.trials import without_trial_folders
 
-LABELS = (*REPETITION_KEYS, "data.eval_size", "data.split_sha256", "sweep", "benchmark")
+LABELS = (*REPETITION_KEYS, "data.eval_size", "data.split_sha256", "sweep", "benchmark", SPLIT)
 """Keys in which repetitions of one configuration may differ, such as the seed and the sweep."""
 
 
@@ -53,7 +54,7 @@ class Sweeps:
     names: Sequence[str]
     runs: Sequence[Run]
     rounds: pd.DataFrame
-    """The per-round results of these runs, each run once."""
+    """The per-round results, each run once. Of unfinished runs, only the requested rounds."""
     legend: legends.Legend
     """The user's display names and colours."""
     objectives: Sequence[str]
@@ -67,6 +68,8 @@ class Sweeps:
     """The columns of `by_client` in which some run has one value for all its sites."""
     declared_order: Mapping[str, Sequence[str]] = field(default_factory=dict)
     """The names that the sweeps gave for each key, in their order."""
+    notes: Sequence[str] = ()
+    """Sentences for the author on the choice of these runs."""
 
     def folder_of(self, run: Run) -> files.Place:
         """Return the folder of the sweep that holds a run."""
@@ -189,10 +192,17 @@ def load(
         check_key(key, runs)
         runs = _select(runs, key, wanted)
     runs = references.in_shown_roles(runs, keys, versus)
-    if not any(run.is_completed for run in runs):
-        raise ConfigError(f"{', '.join(names)}: no run has completed yet; finish the sweep first")
+    notes: list[str] = []
+    if run_lengths.KEY not in where:
+        runs, notes = run_lengths.with_one_length(runs, keys)
 
-    rounds = _completed_rounds(runs, names, [view.rounds for view in views])
+    tables_of_rounds = _shown_rounds(runs, names, [view.rounds for view in views], options.at)
+    if not tables_of_rounds:
+        raise ConfigError(
+            f"{', '.join(names)}: no run has completed yet; finish the sweep first, or add --at "
+            "with a round that the runs have reached"
+        )
+    rounds = pd.concat(tables_of_rounds, ignore_index=True)
     # The legend covers all runs, so that a method keeps its colour when others are left out.
     all_runs = [*stored_runs, *runs]
     methods = [{"method": run.settings["method"], "label": run.row["label"]} for run in all_runs]
@@ -213,6 +223,7 @@ def load(
         objectives=objectives,
         adaptive_comparisons=adaptive_comparisons,
         declared_order=declared_order,
+        notes=notes,
     )
 
 
@@ -235,17 +246,23 @@ def _sweep_names(results: files.Place, requested: Sequence[str]) -> list[str]:
     return with_valid_runs(str(results), names, tell=warnings.warn)
 
 
-def _completed_rounds(
-    runs: Sequence[Run], sweep_names: Sequence[str], rounds_tables: Sequence[pd.DataFrame]
-) -> pd.DataFrame:
-    """Concatenate the completed runs' rows from the sweeps' `rounds_tables`."""
+def _shown_rounds(
+    runs: Sequence[Run],
+    sweep_names: Sequence[str],
+    rounds_tables: Sequence[pd.DataFrame],
+    at: Sequence[int],
+) -> list[pd.DataFrame]:
+    """Select the completed runs' rows of each table, and the unfinished runs' rounds `at`."""
     # A run that several sweeps share is taken from the last one in which it has completed.
-    sweep_of_run = {run.id: run.settings["sweep"] for run in runs if run.is_completed}
-    selected_tables = [
-        rounds[rounds["run_id"].map(sweep_of_run) == name].dropna(axis=1, how="all")
-        for name, rounds in zip(sweep_names, rounds_tables, strict=True)
-    ]
-    return pd.concat([table for table in selected_tables if len(table)], ignore_index=True)
+    sweep_of_run = {run.id: run.settings["sweep"] for run in runs if run.is_unfinished}
+    sweep_of_run |= {run.id: run.settings["sweep"] for run in runs if run.is_completed}
+    selected_tables = []
+    for name, rounds in zip(sweep_names, rounds_tables, strict=True):
+        is_shown = rounds["run_id"].map(sweep_of_run) == name
+        is_shown &= (rounds["status"] == "completed") | rounds["round"].isin(at)
+        if is_shown.any():
+            selected_tables.append(rounds[is_shown].dropna(axis=1, how="all"))
+    return selected_tables
 
 
 def _adaptive_comparisons(view: SweepView) -> int:
@@ -261,8 +278,9 @@ def _runs(sweep: str, table: pd.DataFrame, view: SweepView) -> Iterator[Run]:
     origins = tuning.origins(view.folder, table)
     tuned = tuning.whole_selections(view.folder, origins)
     cases = view.swept_references
-    for record, name in zip(table.to_dict("records"), tables.run_names(table), strict=True):
-        settings = _run_settings(record, name, sweep)
+    facts = table.to_dict("records"), tables.run_names(table), scores.split_names(table)
+    for record, name, split in zip(*facts, strict=True):
+        settings = _run_settings(record, name, sweep) | {SPLIT: split}
         selection, inherited_from = origins.get(record["run_id"], (None, ""))
         run = Run(record, settings, selection, inherited_from, record["run_id"] in tuned)
         yield run
@@ -304,15 +322,21 @@ def by_search(runs: Sequence[Run]) -> list[list[Run]]:
     return list(groups.values())
 
 
-def inheritance_note(runs: Sequence[Run]) -> Iterator[str]:
-    """Yield a caption's sentence that names where inherited values were tuned, if any were."""
+def inheritance_note(runs: Sequence[Run], *, for_paper: bool) -> Iterator[str]:
+    """Yield the sentences that say where inherited values were tuned, if any were."""
     sources = dict.fromkeys(run.inherited_from for run in runs if run.selection)
     is_partly_tuned_here = "" in sources  # The source "" is the run's own sweep.
+    if for_paper:
+        sources = dict.fromkeys(map(_without_sweep_name, sources))
     if named := " and ".join(source for source in sources if source):
         subject = "Some tuned values" if is_partly_tuned_here else "The tuned values"
         yield markup.plain(f"{subject} come from {named}.")
-    if any(run.selection and not run.is_tuned for run in runs):
+    if not for_paper and any(run.selection and not run.is_tuned for run in runs):
         yield "A row that changes one of these values does not count as tuned."
+
+
+def _without_sweep_name(source: str) -> str:
+    return re.sub(r"^the sweep \S+", "a separate search", source)
 
 
 def check_key(key: str, runs: Sequence[Run]) -> None:

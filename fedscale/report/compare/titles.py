@@ -6,11 +6,13 @@ of a sweep) and "client". The names are written in `markup`, which each output f
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from enum import Enum
+from functools import cached_property
 from typing import Any
 
-from fedscale.report.compare.run import CLIENT
+from fedscale.report.compare import component_titles
+from fedscale.report.compare.run import CLIENT, SPLIT
 from fedscale.report.compare.sweeps import Sweeps
 from fedscale.report.table import markup
 from fedscale.report.tables import HASH
@@ -41,6 +43,12 @@ _TITLES = {
     "server.name": "server optimizer",
     "local.lr": "learning rate",
     "server.lr": "server learning rate",
+    "local.prompt_lr": "prompt learning rate",
+    "local.lr_schedule": "learning rate schedule",
+    "merge.lr": "distillation learning rate",
+    "server.momentum": "server momentum",
+    "server.tau": "server τ",
+    "eval_every": "evaluation interval",
     "local.epochs": "local epochs",
     "local.steps": "local steps",
     "data.test_client": "held-out client",
@@ -73,18 +81,44 @@ class Titles:
         # `markup.label` allows formulas, whereas `markup.plain` makes the text literal.
         return markup.label(labels[name]) if name in labels else markup.plain(default)
 
-    def of_key(self, key: str, heading: bool = False) -> str:
-        """Return a setting's name in print, such as "α" for data.alpha."""
+    def of_key(self, key: str, heading: bool = False, beside: Iterable[str] = ()) -> str:
+        """Return a setting's name in print, such as "α" for data.alpha.
+
+        It differs from the names of the table's keys, and from those of the keys `beside` it.
+        """
         title = _short_title(key)
-        other_keys = {*self.keys} - {key}
-        # For example, `data.alpha` and `regime.alpha` are both "α", so their full keys are printed.
-        is_ambiguous = title in map(_short_title, other_keys)
-        if is_ambiguous:
-            return self.label(key, key)
+        other_keys = {*self.keys, *beside} - {key}
+        # For example, `data.alpha` and `regime.alpha` are both "α".
+        if "." in key and title in map(_short_title, other_keys):
+            title = f"{key.partition('.')[0]} {title}"
         return self.label(key, capitalize(title) if heading else title)
 
     def of_value(self, key: str, value: Any) -> str:
-        """Return a setting's value in print, such as "FedAvg"."""
+        """Return a setting's value in print, such as "FedAvg" or "ResNet-18"."""
+        name = self.in_frame(key, value)
+        if key == SPLIT and value is not MEAN:
+            return f"{name} set"
+        return self.of_name(key, name) if name == value else name
+
+    def of_name(self, key: str, name: str) -> str:
+        """Return a component's or file's name in print, unless another one would have it too."""
+        key = "data.partition" if key == "data.alpha" else key  # Its column may name a partition.
+        title = component_titles.title(key, name)
+        others = self._names.get(key, set()) - {name}
+        return name if title in (component_titles.title(key, other) for other in others) else title
+
+    @cached_property
+    def _names(self) -> dict[str, set[str]]:
+        """The names of the runs' datasets and components, by key."""
+        names: dict[str, set[str]] = {}
+        for run in self.sweeps.runs:
+            for key, value in run.settings.items():
+                if key.endswith(SELECTOR_SUFFIXES):
+                    names.setdefault(key, set()).add(str(value))
+        return names
+
+    def in_frame(self, key: str, value: Any) -> str:
+        """Return a value's label in a DataFrame, where components and files keep their names."""
         if value is None:
             return "–"
         if value is MEAN:
@@ -161,4 +195,6 @@ def _is_self_explanatory(key: str, value: Any) -> bool:
     """Return whether a value is printed without its key, as "FedAvg" is but "0.1" is not."""
     if key == "data.alpha":  # Its value is a number, or the name of a partition such as IID.
         return isinstance(value, str)
-    return key.endswith(("method", "benchmark", "sweep", "case", CLIENT, *SELECTOR_SUFFIXES))
+    return key == SPLIT or key.endswith(
+        ("method", "benchmark", "sweep", "case", CLIENT, *SELECTOR_SUFFIXES)
+    )

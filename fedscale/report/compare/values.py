@@ -194,8 +194,8 @@ def _declared_direction(column: str, objectives: Sequence[str]) -> str:
 
 
 def _recorded(rounds: pd.DataFrame) -> list[str]:
-    """Return the names of the quantities that the completed runs can show."""
-    numbers = rounds[rounds["status"] == "completed"].select_dtypes("number")
+    """Return the names of the quantities that the runs can show."""
+    numbers = rounds.select_dtypes("number")
     filled_names = [str(name) for name in numbers.columns[numbers.notna().any()]]
     # The run's settings, such as `seed` and `local.lr`, and the numbering of its rounds are not
     # results. A custom metric is one, even if it has the name of a field of `RunConfig`.

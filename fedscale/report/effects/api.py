@@ -66,8 +66,6 @@ def effects(
     for options in scales.each(path_or_uri, ReportOptions(objective=objective)):
         runs = scales.load(path_or_uri, options, "runs")
         cases = roles.swept_references(path_or_uri, runs)
-        for note in roles.doubts(path_or_uri, runs):
-            warnings.warn(note, stacklevel=2)
         runs = user_tables.filtered(roles.as_swept(runs, cases), "runs", filters)
         if runs.empty:
             continue

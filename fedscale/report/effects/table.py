@@ -142,6 +142,7 @@ class SweepEffects:
             legend=" ".join(legend),
             caveats=self.summary.interval_caveats,
             notes=footnotes,
+            paper_wording=self.summary.paper_wording,
             problems=[*decisions.one_line(self._decided()), *self.notes],
             data=self.to_frame(),
         ).literal()

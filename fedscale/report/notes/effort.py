@@ -38,10 +38,17 @@ _SAMPLING_NOISE = 0.1
 _WEIGHT_DECAY = "optimizer.weight_decay"
 _WEIGHTING = "regime.average"
 _WEIGHTINGS = {"uniform": "equally", "samples": "by samples"}
-_TRAINING_SETTINGS = (
-    *("local.batch_size", "local.lr_schedule", "local.decay", "local.warmup_rounds"),
-    *("local.random_crop", "local.random_flip", "local.drop_last", _WEIGHT_DECAY, _WEIGHTING),
-)
+_TRAINING_SETTINGS = {
+    "local.batch_size": "batch size",
+    "local.lr_schedule": "learning rate schedule",
+    "local.decay": "learning rate decay",
+    "local.warmup_rounds": "warm-up rounds",
+    "local.random_crop": "random crop",
+    "local.random_flip": "random flip",
+    "local.drop_last": "dropping the last batch",
+    _WEIGHT_DECAY: "weight decay",
+    _WEIGHTING: "weighting",
+}
 """Conditions of the experiment that neither a row's name nor a measurement reveals."""
 _USUAL_BASELINES = ("fedavg", "dpsgd")
 _CONTROLS = ("centralized", "local_only")
@@ -187,13 +194,16 @@ def differences(
         if value == other or key in shown:
             continue
         if key != _WEIGHTING:
-            yield f"{key}={_format_setting(value)} against {_format_setting(other)}"
+            title = _TRAINING_SETTINGS[key]
+            yield f"{title} {_format_setting(value)} against {_format_setting(other)}"
         elif {value, other} == _WEIGHTINGS.keys():  # Local training has no weighting to compare.
             yield f"weights clients {_WEIGHTINGS[value]}, not {_WEIGHTINGS[other]}"
 
 
 def _format_setting(value: object) -> str:
-    return f"{value:g}" if isinstance(value, float) else str(value).lower()
+    if isinstance(value, bool):
+        return "on" if value else "off"
+    return f"{value:g}" if isinstance(value, float) else str(value)
 
 
 def _mean(runs: Iterable[Effort], field: str) -> float:

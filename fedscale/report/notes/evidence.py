@@ -1,11 +1,12 @@
 """What the notes of any table know about its runs: their effort, tuning and caveats.
 
 To add a caveat, add a function to `CHECKS`. Every table then marks the rows or cells of the runs
-that the function names, in all formats.
+that the function names, in all formats. A paper leaves out the remedy after a semicolon.
 """
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
@@ -13,10 +14,9 @@ from functools import cached_property
 
 import pandas as pd
 
-from fedscale.report.notes import effort, guarantee, merged, privacy
+from fedscale.report.notes import effort, merged, privacy
 from fedscale.report.notes.lucky_leads import lucky_leads
 from fedscale.report.notes.overlap import overlapping_splits
-from fedscale.report.notes.personal_models import understated_methods
 from fedscale.report.notes.untested_folds import untested_folds
 from fedscale.store import current
 from fedscale.store.io import files
@@ -45,6 +45,15 @@ class Evidence:
     def _findings(self) -> list[Mapping[str, str]]:
         return [check(self) for check in CHECKS]
 
+    @cached_property
+    def paper_wording(self) -> dict[str, str]:
+        """How a paper words the caveats that address the author; "" leaves one out."""
+        wording = {}
+        for check, found in zip(CHECKS, self._findings, strict=True):
+            for text in {*found.values()}:
+                wording[text] = _PAPER_WORDING.get(check, _REMEDY.sub("", text))
+        return {text: new for text, new in wording.items() if new != text}
+
     def caveats(self, run_ids: Collection[str]) -> list[str]:
         """Return the sentences that qualify a row or cell with these runs."""
         counts = Counter(
@@ -55,6 +64,7 @@ class Evidence:
 
 SHARE = "{share}"
 """In a caveat, this becomes the number of affected runs in the row or cell, as in "2 of 5"."""
+_REMEDY = re.compile(r"; .*?(?=\.(?: |$))")
 
 
 def _unstable_winners(evidence: Evidence) -> dict[str, str]:
@@ -100,16 +110,23 @@ def _stale_code(evidence: Evidence) -> dict[str, str]:
     return found
 
 
-CHECKS: list[Callable[[Evidence], Mapping[str, str]]] = [
+def _other_versions(evidence: Evidence) -> dict[str, str]:
+    return merged.conflicts(evidence.runs, evidence.folders)
+
+
+Check = Callable[[Evidence], Mapping[str, str]]
+_PAPER_WORDING: dict[Check, str] = {
+    _stale_code: "These results come from an earlier version of the code or data.",
+    _other_versions: "",
+}
+CHECKS: list[Check] = [
     _stale_code,
-    lambda evidence: merged.conflicts(evidence.runs, evidence.folders),
+    _other_versions,
     lambda evidence: overlapping_splits(evidence.runs, evidence.selections, evidence.folders),
-    lambda evidence: understated_methods(evidence.rounds, evidence.runs),
     _unstable_winners,
     lambda evidence: lucky_leads(evidence.rounds, evidence.runs, evidence.selections),
     _failed_trials,
     lambda evidence: untested_folds(evidence.runs),
     lambda evidence: privacy.caveats(evidence.rounds, evidence.runs),
-    lambda evidence: guarantee.unspent_budgets(evidence.rounds, evidence.runs),
 ]
 """Each function returns a sentence of plain text for every run that it concerns."""

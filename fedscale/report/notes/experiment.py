@@ -8,14 +8,13 @@ dotted key, and returns "" if the aspect does not apply. The backbone is the mod
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from pathlib import PurePath
 from typing import Any
 
 import pandas as pd
 
+from fedscale.report.compare import component_titles
 from fedscale.report.figures import legends
 from fedscale.report.notes import guarantee
-from fedscale.report.table import markup
 
 CYCLE_KEY = "regime.tau_a"
 """In a run with this setting, `rounds` counts cycles of several rounds."""
@@ -38,7 +37,7 @@ def phrases(
     name: Callable[[str], str] = legends.name,
     rounds: pd.DataFrame | None = None,
 ) -> list[str]:
-    """Return phrases such as "model mlp" and "ring graph" for a table from `fedscale.load`.
+    """Return phrases such as "MLP of width 100" and "ring graph" for a table from `fedscale.load`.
 
     `name` returns the printed name of a component. `rounds` has the privacy budgets spent.
     """
@@ -46,7 +45,7 @@ def phrases(
     for row in runs.filter(_KEYS).drop_duplicates().to_dict("records"):
         settings = {key: value for key, value in row.items() if pd.notna(value)}
         for key in settings.keys() & {"backbone.name", "graph.name", "attack.name"}:
-            settings[key] = _component_title(settings[key], name)
+            settings[key] = _component_title(key, settings[key], name)
         distinct_settings.append(settings)
     found = []
     for describe in (_model, _adaptation, _communication, _rounds, _local_work, _batch_size):
@@ -66,13 +65,19 @@ def counted(number: float, noun: str) -> str:
     return f"1 {noun}" if number == 1 else f"{number:,.0f} {noun}s"
 
 
-def _component_title(reference: str, name: Callable[[str], str]) -> str:
-    """Return a component's name. A function, such as "make", says little without its file."""
+def _component_title(key: str, reference: str, name: Callable[[str], str]) -> str:
+    """Return a component's name in print, unless the user has given it a label."""
     title = name(reference)
-    path, _, function = reference.rpartition(":")
-    if title == function and function.islower() and path.endswith(".py"):
-        return markup.plain(f"{PurePath(path).name}:{function}")
-    return title
+    source, _, short_name = reference.rpartition(":")
+    if title not in (reference, short_name):
+        return title
+    if key != "backbone.name":
+        return component_titles.title(key, short_name)
+    if reference in component_titles.MODELS:
+        return component_titles.MODELS[reference]
+    if source.endswith(".py") and short_name.islower():  # A function such as "make" names nothing.
+        return "custom model"
+    return f"{short_name} model"
 
 
 def _adaptation(settings: Settings) -> str:
@@ -84,7 +89,7 @@ def _adaptation(settings: Settings) -> str:
 def _model(settings: Settings) -> str:
     if "backbone.name" not in settings:
         return ""
-    model = f"model {settings['backbone.name']}"
+    model: str = settings["backbone.name"]
     width = settings.get("backbone.width")
     return f"{model} of width {width:g}" if isinstance(width, int | float) else model
 

@@ -8,7 +8,8 @@ bytes."
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+import re
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple, TypeVar
 
 from fedscale.report.notes import effort
@@ -21,6 +22,10 @@ _LETTERS = "ᵃᵇᶜᵈᵉᶠᵍʰⁱʲᵏˡᵐⁿᵒᵖʳˢᵗᵘᵛʷˣʸᶻ"
 """The footnote marks. Few fonts have a superscript q."""
 _MAX_NAMED = 12
 """The most rows that a footnote lists by name."""
+_MAX_PER_LINE = 3
+"""With more footnotes than this, each gets its own line."""
+_NUMBER = re.compile(r"\d[\d,]*(?:\.\d+)?(?:e[-+]\d+)?(?<!,)")
+_UNMEASURED = "Training effort was not measured for"
 
 
 class Note(NamedTuple):
@@ -86,6 +91,34 @@ def across_columns(notes: Mapping[str, Note]) -> Note:
     return Note("; ".join(texts), " or ".join(baselines), is_measured)
 
 
+def with_ranges(notes: Sequence[Note]) -> list[Note]:
+    """If there are many notes, give those that differ only in numbers one text with their ranges.
+
+    Each trial of a search may have its own effort, as in "2.0 times the bytes".
+    """
+    if len({note.text for note in notes if note.text}) <= _MAX_PER_LINE:
+        return [*notes]
+    forms = [(note.baseline, *_NUMBER.split(note.text)) for note in notes]
+    numbers: dict[tuple[str, ...], list[list[str]]] = {}
+    for form, note in zip(forms, notes, strict=True):
+        numbers.setdefault(form, []).append(_NUMBER.findall(note.text))
+    texts = {}
+    for form, rows in numbers.items():
+        ranges = [*map(_range, zip(*rows, strict=True)), ""]
+        texts[form] = "".join(words + span for words, span in zip(form[1:], ranges, strict=True))
+    return [note._replace(text=texts[form]) for form, note in zip(forms, notes, strict=True)]
+
+
+def _range(numbers: Iterable[str]) -> str:
+    ordered = sorted(numbers, key=lambda text: float(text.replace(",", "")))
+    return " to ".join(dict.fromkeys([ordered[0], ordered[-1]]))
+
+
+def paper_wording(paragraphs: Iterable[str]) -> dict[str, str]:
+    """Return the `TextTable.paper_wording` of the paragraphs from `write`."""
+    return {text: "" for text in paragraphs if text.startswith(_UNMEASURED)}
+
+
 def write(notes: Sequence[Note], titles: Sequence[str]) -> tuple[list[str], list[str]]:
     """Return each row's mark, which is "" for an equal row, and the paragraphs of footnotes.
 
@@ -95,7 +128,7 @@ def write(notes: Sequence[Note], titles: Sequence[str]) -> tuple[list[str], list
     unmeasured = [title for note, title in zip(notes, titles, strict=True) if not note.is_measured]
     if unmeasured and len(notes) > 1:  # A single row is not compared with anything.
         subject = "these runs" if len(unmeasured) == len(notes) else _list_names(unmeasured)
-        paragraphs.append(f"Training effort was not measured for {subject}.")
+        paragraphs.append(f"{_UNMEASURED} {subject}.")
     return [marks.get((note.baseline, note.text), "") for note in notes], paragraphs
 
 
@@ -109,11 +142,13 @@ def _mark_differences(notes: Sequence[Note]) -> tuple[dict[tuple[str, str], str]
     paragraphs = []
     for baseline, texts in texts_by_baseline.items():
         sentences = [f"Compared with {baseline}:"] if baseline else []
-        for text in dict.fromkeys(texts):
+        distinct_texts = dict.fromkeys(texts)
+        for text in distinct_texts:
             mark = _letters(len(marks))  # the next unused mark
             marks[baseline, text] = mark
             sentences.append(f"{mark} {text}.")
-        paragraphs.append(" ".join(sentences))
+        separator = "\n" if len(distinct_texts) > _MAX_PER_LINE else " "
+        paragraphs.append(separator.join(sentences))
     return marks, paragraphs
 
 

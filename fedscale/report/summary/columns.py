@@ -14,20 +14,21 @@ import pandas as pd
 
 from fedscale.core.folds import FOLD, FOLDS
 from fedscale.report.figures import legends
+from fedscale.report.summary import at_round
 from fedscale.report.summary.column_names import TO_TARGET
 from fedscale.report.summary.model import SweepSummary
 from fedscale.report.summary.numbers import (
     bytes_text,
-    mean_std_text,
-    number_text,
+    column_texts,
     score_text,
     status_text,
 )
 from fedscale.report.summary.ranking import has_lost_seeds
-from fedscale.report.table.cells import reached_note
+from fedscale.report.table.cells import common_format, reached_note
 from fedscale.report.table.model import Cell
 from fedscale.report.tables import format_cell, format_value
 from fedscale.report.values import components, finals, rank, scores
+from fedscale.report.values.objective import VALUE
 from fedscale.store.parquet.schemas import STATUSES
 from fedscale.store.searches import trials
 from fedscale.tasks import measures
@@ -73,6 +74,8 @@ def value_columns(summary: SweepSummary, *, with_consensus: bool, with_costs: bo
         Column(legends.name(key), [format_cell(row[key]) for row in rows])
         for key in summary.swept_keys
     ]
+    if splits := summary.mixed_splits:
+        shown.append(Column("split", splits))
     shown += tuning_columns
     shown.append(Column("seeds" if summary.folds else "runs", [str(row["runs"]) for row in rows]))
     shown += _score_columns(summary, prefix="test " if tuning_columns else "")
@@ -84,12 +87,30 @@ def value_columns(summary: SweepSummary, *, with_consensus: bool, with_costs: bo
     if shows_local_scores(summary):
         shown += _local_score_columns(summary, objective_column)
     if fits_consensus and summary.rows["consensus_error"].notna().any():
-        errors = [mean_std_text(row["consensus_error"], row["consensus_error_std"]) for row in rows]
-        shown.append(Column(_CONSENSUS, errors))
+        shown.append(Column(_CONSENSUS, _metric_texts(summary.rows, "consensus_error")))
     if fits_costs:
-        shown.append(Column(_AGGREGATION, [number_text(row["merge_seconds"]) for row in rows]))
+        shown.append(Column(_AGGREGATION, _metric_texts(summary.rows, "merge_seconds")))
         shown.append(Column(_SENT, [bytes_text(row["bytes_sent"]) for row in rows]))
     return shown
+
+
+def _metric_texts(
+    table: pd.DataFrame, name: str, spread: str = "std", number_format: str = ""
+) -> list[str]:
+    """Format a column of unknown scale, with its spread if the table has one."""
+    values = table.reindex(columns=[name, f"{name}_{spread}"]).astype(float)
+    return column_texts(values[name].tolist(), values[f"{name}_{spread}"].tolist(), number_format)
+
+
+def _ranked_texts(summary: SweepSummary, name: str, spread: str = "std") -> list[str]:
+    """Format a column that has the unit of the ranked measure, with that measure's digits."""
+    table = summary.rows
+    if summary.objective and not summary.objective.measure.percent:
+        ranked = table.filter([VALUE, *(f"at.{number}" for number in summary.at)]).astype(float)
+        number_format = common_format(ranked.to_numpy().ravel(), table[f"{VALUE}_std"])
+        return _metric_texts(table, name, spread, number_format)
+    rows = table.to_dict("records")
+    return [score_text(row, name, ranked_measure(summary, row), spread) for row in rows]
 
 
 def trial_columns(summary: SweepSummary) -> list[Column]:
@@ -136,21 +157,29 @@ def _score_columns(summary: SweepSummary, prefix: str) -> list[Column]:
     shown = []
     for score in shown_scores:
         cells = []
-        for row, row_is_best in zip(rows, is_best, strict=True):
-            is_bold = row_is_best and score == ranked_measure(summary, row)
-            cells.append(Cell(score_text(row, score.name, score), is_bold))
+        texts = _score_texts(summary, score)
+        for row, text, row_is_best in zip(rows, texts, is_best, strict=True):
+            cells.append(Cell(text, row_is_best and score == ranked_measure(summary, row)))
         shown.append(Column(prefix + scores.title(score), cells))
     return shown
+
+
+def _score_texts(summary: SweepSummary, score: Measure) -> list[str]:
+    if score.name == VALUE:
+        return _ranked_texts(summary, VALUE)
+    return [score_text(row, score.name, score) for row in summary.rows.to_dict("records")]
 
 
 def _is_best(summary: SweepSummary) -> list[bool]:
     """Return whether each row has the best printed mean among those of its task and dataset."""
     table = summary.rows.reset_index(drop=True)
     sign = summary.objective.sign if summary.objective else 1
-    means = pd.Series([sign * _printed_mean(summary, row) for row in table.to_dict("records")])
+    means = sign * pd.Series(_printed_means(summary), dtype=float)
     tasks = [table[name].notna() for name in summary.scores]
     dataset_keys = ("data.name", "data.test_client", FOLDS, FOLD)
     datasets = [table[key] for key in summary.swept_keys if key in dataset_keys]
+    if splits := summary.mixed_splits:
+        datasets.append(pd.Series(splits))
     has_lost_runs = has_lost_seeds(table)
     rivals = means.groupby([*tasks, *datasets], dropna=False, observed=True)
     is_best = rivals.transform(lambda own: rank.bold(own, has_lost_runs[own.index])).astype(bool)
@@ -159,12 +188,12 @@ def _is_best(summary: SweepSummary) -> list[bool]:
     return is_best.tolist()
 
 
-def _printed_mean(summary: SweepSummary, row: Mapping[Any, Any]) -> float:
-    """Return the mean by which a row is ranked, rounded as it is in its cell."""
-    measure = ranked_measure(summary, row)
-    if pd.isna(row[measure.name]):
-        return math.nan
-    return float(score_text(row, measure.name, measure).partition(" ")[0])
+def _printed_means(summary: SweepSummary) -> list[float]:
+    """Return the means by which the rows are ranked, rounded as they are in their cells."""
+    ranked = [ranked_measure(summary, row) for row in summary.rows.to_dict("records")]
+    columns = {measure: _score_texts(summary, measure) for measure in {*ranked}}
+    texts = [columns[measure][row].partition(" ")[0] for row, measure in enumerate(ranked)]
+    return [math.nan if text == "–" else float(text) for text in texts]
 
 
 def ranked_measure(summary: SweepSummary, row: Mapping[Any, Any]) -> Measure:
@@ -179,9 +208,10 @@ def _comparison_columns(summary: SweepSummary) -> list[Column]:
     shown = []
     if summary.rows["difference"].notna().any():
         cells = []
-        for row in summary.rows.to_dict("records"):
+        texts = _ranked_texts(summary, "difference", "ci")
+        for row, text in zip(summary.rows.to_dict("records"), texts, strict=True):
             star = "*" if abs(row["difference"]) > row["difference_ci"] + summary.margin else ""
-            cells.append(star + score_text(row, "difference", ranked_measure(summary, row), "ci"))
+            cells.append(star + text)
         shown.append(Column("difference", cells))
     if (
         "verdict" in summary.rows.columns
@@ -200,9 +230,21 @@ def _round_columns(summary: SweepSummary) -> list[Column]:
     rows = summary.rows.to_dict("records")
     shown = []
     for number in summary.at:
-        cells = [score_text(row, f"at.{number}", ranked_measure(summary, row)) for row in rows]
+        name = f"at.{number}"
+        texts = _ranked_texts(summary, name)
+        cells = [text + _unfinished_mark(row, name) for row, text in zip(rows, texts, strict=True)]
         shown.append(Column(f"at round {number}", cells))
     return shown
+
+
+def _unfinished_mark(row: Mapping[Any, Any], name: str) -> str:
+    """Return a text such as " (2 of 3 unfinished)" for a value that includes such runs."""
+    unfinished = row.get(name + at_round.UNFINISHED, 0)
+    if not unfinished > 0:  # It is NaN in a row without a value.
+        return ""
+    seeds = row[name + at_round.SEEDS]
+    count = f"{unfinished:.0f}" if unfinished == seeds else f"{unfinished:.0f} of {seeds:.0f}"
+    return f" ({count} unfinished)"
 
 
 def _target_columns(summary: SweepSummary) -> list[Column]:
@@ -214,8 +256,9 @@ def _target_columns(summary: SweepSummary) -> list[Column]:
         round_cells = []
         bytes_cells = []
         costs = summary.rows[[*(name + suffix for name in TO_TARGET), "runs"]]
-        for rounds, num_bytes, reached, runs in costs.itertuples(index=False):
-            round_cells.append(format_cell(rounds) + reached_note(reached, runs))
+        texts = _metric_texts(summary.rows, f"target.rounds{suffix}")
+        for text, (_, num_bytes, reached, runs) in zip(texts, costs.to_numpy(), strict=True):
+            round_cells.append(text + reached_note(reached, runs))
             bytes_cells.append(bytes_text(num_bytes))
         goal = f"{target:g}" if suffix else "target"
         shown += [Column(f"rounds to {goal}", round_cells), Column(f"sent to {goal}", bytes_cells)]
@@ -235,7 +278,7 @@ def _extra_columns(table: pd.DataFrame, names: list[str], count: int) -> list[Co
         shown.append(Column(scores.title(rate), [score_text(row, rate.name, rate) for row in rows]))
     others = [name for name in names if name != rate.name]
     for name in others[-count:]:
-        shown.append(Column(name, [mean_std_text(row[name], row[f"{name}_std"]) for row in rows]))
+        shown.append(Column(name, _metric_texts(table, name)))
     return shown
 
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pandas as pd
 
+from fedscale.report.notes.footnotes import paper_wording
 from fedscale.report.summary import columns as summary_columns
 from fedscale.report.summary import note_columns, table_caption
 from fedscale.report.summary.model import SweepSummary
@@ -24,7 +25,9 @@ def summary_table(summary: SweepSummary, title: str = "", width: int = 140) -> T
     data = with_remarks(summary.rows, summary.stored_remarks)
     summary = _without_intervals_of_trials(summary)
     trial_columns = summary_columns.trial_columns(summary)
-    name_cells, footnotes = note_columns.name_cells(summary.rows, summary.is_effort_measured)
+    name_cells, footnotes = note_columns.name_cells(
+        summary.rows, summary.is_effort_measured, summary.is_search
+    )
     columns = [
         summary_columns.Column("method", name_cells),
         *trial_columns,
@@ -36,7 +39,7 @@ def summary_table(summary: SweepSummary, title: str = "", width: int = 140) -> T
     if not_completed := summary_columns.status_column(summary.rows):
         left_aligned.append(len(columns))
         columns.append(not_completed)
-    num_stubs = 1 + len(trial_columns) + len(summary.swept_keys)
+    num_stubs = 1 + len(trial_columns) + len(summary.swept_keys) + bool(summary.mixed_splits)
     rows = zip(*(column.cells for column in columns), strict=True)
     num_swept = int((~summary.rows["reference"]).sum())
     return TextTable(
@@ -49,6 +52,7 @@ def summary_table(summary: SweepSummary, title: str = "", width: int = 140) -> T
         caveats=table_caption.caveats(summary),
         problems=table_caption.problems(summary),
         legend=table_caption.legend(summary),
+        paper_wording={**summary.paper_wording, **paper_wording(footnotes)},
         rules_after=[num_swept - 1],  # The references follow.
         left_aligned=left_aligned,
         optional=summary_columns.SECONDARY_HEADINGS,

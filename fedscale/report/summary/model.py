@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 
 import pandas as pd
 
@@ -56,13 +56,15 @@ class SweepSummary:
     target: float | Sequence[float] | None = None
     at: Sequence[int] = ()
     split: str = "test"
+    splits: Sequence[str] = ()
+    """The split for each label of the index of `rows`."""
     reported_round: str = "final evaluation"
     client_sample: str = ""
     """A sentence if only some clients were evaluated."""
     subset: str = ""
     """A sentence if only a part of the dataset was used."""
     experiment: Sequence[str] = ()
-    """Phrases such as "model mlp" and "ring graph"."""
+    """Phrases such as "MLP of width 100" and "ring graph"."""
     rising: Sequence[str] = ()
     """The rows whose score was still rising at the last round."""
     stored_remarks: Sequence[str] = ()
@@ -73,6 +75,8 @@ class SweepSummary:
     """The distinct tuners behind the rows, such as "race"."""
     unimproved: Sequence[str] = ()
     """The methods for which no trial beat the starting values."""
+    paper_wording: Mapping[str, str] = field(default_factory=dict)
+    """How a LaTeX file words the rows' caveats."""
     is_effort_measured: bool = True
     shows_local: bool = True
     """Whether the scores on the clients' own data get a column."""
@@ -101,6 +105,11 @@ class SweepSummary:
             if others.isdisjoint([name, name.removesuffix("_std")])
             and not name.startswith(_OPTION_PREFIXES)
         ]
+
+    @property
+    def mixed_splits(self) -> list[str]:
+        """The split of each of `rows`, or [] if the whole sweep has one."""
+        return [self.splits[row] for row in self.rows.index] if len({*self.splits}) > 1 else []
 
     def ranking(self) -> pd.Series:
         """Return a value for each row that is higher for better rows."""

@@ -15,7 +15,7 @@ import pandas as pd
 from fedscale.report import tables
 from fedscale.report.figures import legends
 from fedscale.report.notes.evidence import Evidence
-from fedscale.report.notes.footnotes import Note, marked_names
+from fedscale.report.notes.footnotes import Note, marked_names, with_ranges
 from fedscale.report.options import ReportOptions
 from fedscale.report.summary.model import SweepSummary
 from fedscale.report.table import samples
@@ -44,7 +44,9 @@ def as_columns(notes: Sequence[Note]) -> dict[str, list[Any]]:
     return columns
 
 
-def name_cells(table: pd.DataFrame, is_measured: bool) -> tuple[list[Cell], list[str]]:
+def name_cells(
+    table: pd.DataFrame, is_measured: bool, is_search: bool = False
+) -> tuple[list[Cell], list[str]]:
     """Return each row's name with its marks, and the footnotes on effort.
 
     `is_measured` is the value for a table without the column `MEASURED`.
@@ -59,7 +61,7 @@ def name_cells(table: pd.DataFrame, is_measured: bool) -> tuple[list[Cell], list
         )
         for row in rows
     ]
-    names, footnotes = marked_names(notes, names)
+    names, footnotes = marked_names(with_ranges(notes) if is_search else notes, names)
     cells = []
     for row, name in zip(rows, names, strict=True):
         caveats = row[ROW_CAVEATS].split(SEPARATOR) if row.get(ROW_CAVEATS) else []
@@ -102,6 +104,7 @@ def annotated_summary(
         summary,
         rows=summary.rows.assign(**columns),
         cells=[*cells.values()],
+        paper_wording=evidence.paper_wording,
         rising=[_full_title(identities.iloc[row]) for row in cells if cells[row].is_rising],
         is_effort_measured=all(cell.effort.is_measured for cell in cells.values()),
     )

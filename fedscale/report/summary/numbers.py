@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
-from fedscale.report.table.cells import byte_unit, number, three_digits
+from fedscale.report.table.cells import byte_unit, common_format, number, three_digits
 from fedscale.report.values import objective, scores
 from fedscale.store.parquet.schemas import STATUSES
 from fedscale.tasks.measures import Measure
@@ -17,6 +17,21 @@ def score_text(row: Mapping[Any, Any], name: str, score: Measure, spread: str = 
     """Format the columns `name` and `name_spread`, as percentages where appropriate."""
     decimals = scores.decimals(score.percent, is_score=score.name != objective.VALUE)
     return mean_std_text(score.factor * row[name], score.factor * row[f"{name}_{spread}"], decimals)
+
+
+def column_texts(
+    means: Sequence[float], spreads: Sequence[float], number_format: str = ""
+) -> list[str]:
+    """Format "mean ± spread" for a column of unknown scale, with the same digits in every cell."""
+    number_format = number_format or common_format(means, spreads)
+    has_spread = any(spread > 0 for spread in spreads)  # A number of weights has none.
+    texts = []
+    for mean, spread in zip(means, spreads, strict=True):
+        text = number(mean, number_format) if np.isfinite(mean) else number_text(mean)
+        if has_spread and np.isfinite(mean) and np.isfinite(spread):
+            text += f" ± {number(spread, number_format)}"
+        texts.append(text)
+    return texts
 
 
 def mean_std_text(mean: float, std: float, decimals: int | None = None) -> str:

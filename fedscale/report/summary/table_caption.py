@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from fedscale.report.figures import legends
 from fedscale.report.notes import decisions
+from fedscale.report.summary import at_round
 from fedscale.report.summary.columns import (
     CLIENT_COLUMNS,
     ranked_measure,
@@ -141,6 +142,8 @@ def _remarks(summary: SweepSummary) -> list[str]:
         notes.append("Scores of different tasks are not compared.")
     if summary.rows.filter(regex=r"^at\.\d+$").isna().any(axis=None):
         notes.append("At a round: a dash means that some seed was not evaluated in that round.")
+    if summary.rows.filter(regex=rf"^at\.\d+{at_round.UNFINISHED}$").gt(0).any(axis=None):
+        notes.append("Unfinished runs count at a round once they have reached it.")
     if summary.client_sample:
         notes.append(summary.client_sample)
     return [*notes, *summary.stored_remarks]

@@ -63,13 +63,15 @@ def score_and_bytes(
     final = final_rounds(completed_rounds(rounds))  # one row per completed run
     uploads = rounds.groupby("run_id", observed=True)["bytes_sent"].sum().astype(float) / 1e6
     score = scores.primary_metrics(final)[0]
+    title = describe(final)
     final["score"] = score.factor * final[score.mean]
     final["uploaded"] = uploads.loc[final["run_id"]].to_numpy()
+    final["method"] = _row_names(final, "method", key)
     means = final.groupby([key, "method"], observed=True)[["score", "uploaded"]].mean()
     # The methods are sorted by their best score over all values of `key`, with the best at the top.
     methods = means["score"].groupby("method", observed=True).max().sort_values().index
     positions = range(len(methods))
-    figure, panels = canvas(describe(final), options.page, shared=False)
+    figure, panels = canvas(title, options.page, shared=False)
     labels = {"score": split_label(score, final), "uploaded": "MB uploaded by all clients"}
     for axes, (column, label) in zip(panels, labels.items(), strict=True):
         for key_value, group in means[column].groupby(key, observed=True):
@@ -122,6 +124,20 @@ def rule_table(
     return figure
 
 
+def _row_names(final: pd.DataFrame, row_key: str, key: str) -> list[str]:
+    """Name each run's row by `row_key`, and by the settings that vary at one value of `key`.
+
+    A cell thus never averages different configurations.
+    """
+    row_keys = [row_key]
+    for setting in varying_keys(final):
+        cells = final.groupby([key, *row_keys], observed=True, dropna=False)
+        if cells[setting].nunique().max() > 1:
+            row_keys.append(setting)
+    rows = final[row_keys].itertuples(index=False)
+    return [", ".join(map(format_cell, values)) for values in rows]
+
+
 def _means_by_rule(
     final: pd.DataFrame, score_column: str, key: str, order: Sequence[object]
 ) -> pd.DataFrame:
@@ -129,17 +145,7 @@ def _means_by_rule(
 
     The columns in `order` come first.
     """
-    # `merge.name` is the aggregation rule. A cell must not average different configurations, so any
-    # other setting that varies within a cell becomes part of the row's name.
-    row_keys = ["merge.name"]
-    for setting in varying_keys(final):
-        cells = final.groupby([key, *row_keys], observed=True, dropna=False)
-        varies_within_cell = cells[setting].nunique().max() > 1
-        if varies_within_cell:
-            row_keys.append(setting)
-    row_names = [
-        ", ".join(map(format_cell, values)) for values in final[row_keys].itertuples(index=False)
-    ]
+    row_names = _row_names(final, "merge.name", key)
     table = final.assign(row=row_names).pivot_table(
         values=score_column, index="row", columns=key, observed=True
     )

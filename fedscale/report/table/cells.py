@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
 from itertools import compress
 
 import pandas as pd
@@ -21,6 +21,8 @@ from fedscale.report.table.samples import Key, Sample
 from fedscale.report.values import rank
 
 RISING = "↗"
+_MAX_RATIO = 1e6
+"""Without an exponent, means that differ by this factor would need nine digits."""
 
 
 @dataclass(frozen=True)
@@ -37,6 +39,18 @@ class Style:
     """Whether to write a standard deviation of 0."""
     bold_ties: bool = True
     """Whether the best value is bold even if most rows have it."""
+    number_format: str = ""
+    """A format such as ".2e", which takes the place of `decimals`."""
+
+
+def uniform(style: Style, samples: Iterable[Sample]) -> Style:
+    """Return a style that writes all these cells alike, even if they do not all compete."""
+    scored = [sample for sample in samples if sample.by_seed]
+    means = [sample.mean / style.unit for sample in scored]
+    deviations = [sample.std / style.unit for sample in scored]
+    has_spread = any(deviation > 0 for deviation in deviations)
+    chosen = common_format(means, deviations) if style.decimals is None else f".{style.decimals}f"
+    return replace(style, number_format=chosen, zero_spread=style.zero_spread or has_spread)
 
 
 def format_column(samples: Mapping[Key, Sample], style: Style, seeds: int) -> dict[Key, Cell]:
@@ -49,9 +63,7 @@ def format_column(samples: Mapping[Key, Sample], style: Style, seeds: int) -> di
     """
     divisor = style.unit
     means = {row: sample.mean / divisor for row, sample in samples.items() if sample.by_seed}
-    number_format = (
-        _number_format([*means.values()]) if style.decimals is None else f".{style.decimals}f"
-    )
+    number_format = style.number_format or uniform(style, samples.values()).number_format
     texts = {row: number(mean, number_format) for row, mean in means.items()}
     bold_rows = _bold_rows(texts, samples, style)
     cells = {}
@@ -113,19 +125,21 @@ def number(value: float, number_format: str) -> str:
     return format(rank.without_noise(value), number_format)
 
 
-def _number_format(means: Sequence[float]) -> str:
-    """Return a format that gives the smallest nonzero mean three significant digits.
+def common_format(means: Iterable[float], deviations: Iterable[float] = ()) -> str:
+    """Return a column's format, which gives the smallest nonzero mean three significant digits.
 
-    A column of whole numbers gets no decimal places, and one with very small or very large means
-    gets scientific notation.
+    A column of whole numbers gets no decimal places, and one with very small, very large or very
+    different means gets scientific notation.
     """
-    magnitudes = [abs(mean) for mean in means if mean]
-    are_whole = all(magnitude == round(magnitude) for magnitude in magnitudes)
-    if are_whole and max(magnitudes, default=0) < 1e9:
+    magnitudes = [abs(mean) for mean in means if mean and math.isfinite(mean)]
+    shown = [*magnitudes, *filter(math.isfinite, deviations)]
+    smallest = min(magnitudes, default=1)
+    largest = max(magnitudes, default=1)
+    if largest < 1e9 and all(value == round(value) for value in shown):
         return ".0f"
-    if min(magnitudes) < 1e-4 or max(magnitudes) >= 1e9:
+    if smallest < 1e-4 or largest >= min(1e9, _MAX_RATIO * smallest):
         return ".2e"
-    return three_digits(min(magnitudes))
+    return three_digits(smallest)
 
 
 def three_digits(magnitude: float) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 
@@ -31,7 +32,7 @@ def latex(table: TextTable, name: str) -> str:
     A table that is too wide for a column spans the page. One that is too wide or too long for a
     page continues in further floats.
     """
-    table = table.printed()
+    table = table.for_paper().printed()
     notes = latex_text.notes([*map(to_latex, table.notes)])  # small paragraphs, or ""
     # Long notes follow as ordinary text, because a float cannot continue on the next page.
     fits_float = len(notes) <= _MAX_NOTES
@@ -55,7 +56,7 @@ def latex(table: TextTable, name: str) -> str:
 
 def plain_latex(table: TextTable) -> str:
     """Return one unscaled float without a label, which needs only the package booktabs."""
-    table = table.printed()
+    table = table.for_paper().printed()
     headings = table.flat_headings
     alignment = "".join("l" if table.is_left_aligned(i) else "r" for i in range(len(headings)))
     lines = [r"\toprule", _latex_row([*map(to_latex, headings)]), r"\midrule"]
@@ -209,5 +210,5 @@ def _latex_row(cells: Sequence[str]) -> str:
 
 
 def _latex_cell(cell: Cell) -> str:
-    text = to_latex(cell.text)
+    text = to_latex(re.sub(r"^(\*?)-(?=\d)", r"\1−", cell.text))  # a minus sign, not a hyphen
     return (f"\\textbf{{{text}}}" if cell.bold else text) + to_latex(cell.suffix)

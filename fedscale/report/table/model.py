@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
@@ -42,7 +42,7 @@ class TextTable:
     rows: Sequence[Sequence[Cell]]
     caption: str = ""
     notes: Sequence[str] = ()
-    """Paragraphs below the table, such as its footnotes."""
+    """Paragraphs below the table, such as its footnotes. Only a screen keeps their line breaks."""
     title: str = ""
     caveats: Sequence[str] = ()
     """Sentences that qualify the whole table, and end its caption."""
@@ -51,6 +51,8 @@ class TextTable:
     concern this result in particular."""
     legend: str = ""
     """The short text that a terminal prints in place of the caption and the caveats."""
+    paper_wording: Mapping[str, str] = field(default_factory=dict)
+    """How a paper words the caveats and notes that address the author; "" leaves one out."""
     rules_after: Collection[int] = ()
     """The indices of the rows that a horizontal rule follows."""
     left_aligned: Collection[int] | None = None
@@ -73,6 +75,24 @@ class TextTable:
         if self.left_aligned is None:
             return column < len(self.stubs)
         return column in self.left_aligned
+
+    def for_paper(self) -> TextTable:
+        """Return the table with its caveats and notes in their `paper_wording`."""
+
+        def reworded(texts: Iterable[str]) -> list[str]:
+            wordings = (self.paper_wording.get(text, text) for text in texts)
+            return [*dict.fromkeys(filter(None, wordings))]
+
+        def reworded_cell(cell: Cell) -> Cell:
+            return cell._replace(caveats=reworded(cell.caveats))
+
+        return replace(
+            self,
+            rows=[[*map(reworded_cell, row)] for row in self.rows],
+            notes=reworded(self.notes),
+            caveats=reworded(self.caveats),
+            paper_wording={},
+        )
 
     def printed(self) -> TextTable:
         """Return the table with its caveats written out as marks, footnotes and caption."""
@@ -104,7 +124,8 @@ class TextTable:
             headings=[tuple(map(plain, levels)) for levels in self.headings],
             rows=[[*map(literal_cell, row)] for row in self.rows],
             caption=plain(self.caption),
-            notes=[*map(plain, self.notes)],
+            notes=["\n".join(map(plain, note.split("\n"))) for note in self.notes],
+            paper_wording={plain(text): plain(new) for text, new in self.paper_wording.items()},
             title=plain(self.title),
             caveats=[*map(plain, self.caveats)],
             problems=[*map(plain, self.problems)],

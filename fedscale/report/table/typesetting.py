@@ -25,7 +25,7 @@ def markdown(table: TextTable) -> str:
     if table.caption:
         lines += ["", f"*{to_markdown(table.caption)}*"]
     for note in table.notes:
-        lines += ["", to_markdown(note)]
+        lines += ["", to_markdown(note.replace("\n", " "))]
     return "\n".join(lines) + "\n"
 
 
@@ -68,7 +68,8 @@ def _text_below(table: TextTable) -> str:
 def findings(table: TextTable) -> list[str]:
     """Return the lines that directly follow a table on a screen: its footnotes and problems."""
     cell_caveats = table.printed().notes[len(table.notes) :]
-    return [*map(to_text, [*cell_caveats, *table.notes, *table.problems])]
+    notes = [line for note in table.notes for line in note.split("\n")]
+    return [*map(to_text, [*cell_caveats, *notes, *table.problems])]
 
 
 def for_page(table: TextTable) -> dict[str, object]:

@@ -14,6 +14,7 @@ import numpy as np
 import pandas as pd
 
 from fedscale.report.values import scores
+from fedscale.report.values.rank import LOST
 from fedscale.tasks.measures import BEST_ROUND
 
 COUNTERS = ("bytes_sent", "bytes_downloaded", "gradient_steps")
@@ -143,10 +144,10 @@ def running_total(done: pd.DataFrame, name: str) -> pd.Series:
 
 
 def values_at(rounds: pd.DataFrame, name: str, number: int) -> pd.Series:
-    """Return the value of `name` in round `number` by run ID, for the completed runs with one."""
-    done = completed_metrics(rounds, [name])
-    in_round = done[done["round"] == number]
-    return by_round(in_round, name).set_axis(in_round["run_id"]).dropna()
+    """Return a metric in round `number` by run ID, for completed and unfinished runs with one."""
+    is_used = (rounds["round"] == number) & ~rounds["status"].isin(LOST)
+    in_round = rounds.loc[is_used, ["run_id", name]]
+    return in_round[name].astype(float).set_axis(in_round["run_id"]).dropna()
 
 
 def target_suffixes(target: float | Sequence[float] | None) -> dict[float, str]:

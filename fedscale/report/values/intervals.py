@@ -17,6 +17,10 @@ from fedscale.store.searches.tuning import Selection
 
 Searches = Sequence[frozenset[int]]
 """The test seeds of each repeated search of one configuration; empty without repeats."""
+_MARGIN_RULE = (
+    "A difference counts only if its interval clears that margin, although other searches can "
+    "differ by more."
+)
 
 
 class Interval(NamedTuple):
@@ -77,10 +81,12 @@ def margin_caveats(margin: float | None, is_percent: bool) -> list[str]:
     if not margin:
         return []
     amount = f"{100 * margin:.2f} points" if is_percent else f"{margin:.2g}"
-    return [
-        f"A few searches of the simplest stored method spanned {amount}. A difference counts "
-        "only if its interval clears that margin, although other searches can differ by more."
-    ]
+    return [f"A few searches of the simplest stored method spanned {amount}. {_MARGIN_RULE}"]
+
+
+def paper_wording(caveats: Iterable[str]) -> dict[str, str]:
+    """Return the `TextTable.paper_wording` of the caveats on intervals."""
+    return {text: text.removesuffix(f" {_MARGIN_RULE}") for text in caveats}
 
 
 def coverage(over_folds: Collection[bool], split: str) -> tuple[str, str]:

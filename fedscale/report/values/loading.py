@@ -24,6 +24,7 @@ def load(
     *,
     replaced: bool = False,
     short: bool = False,
+    baselines: bool = False,
 ) -> pd.DataFrame:
     """Load one result table of a sweep as a DataFrame.
 
@@ -38,7 +39,8 @@ def load(
             and without the validation runs of tuning. So does a list of sweeps' folders.
         table: "rounds", "clients", "runs", "clusters" or "final". The last has one row for each
             run of the sweep's tables, with the scores that these use and the total costs. Both are
-            null unless the run has completed. Its column `reference` marks the sweep's references.
+            null unless the run has completed. Its column `reference` marks the sweep's references,
+            so a logged value of that name is in `reference_metric`.
         where: Row filter, as column → value or list of values. `{"reference": False}` selects
             the swept runs in any table, including a reference that is also a point of the grid.
             `{"round": "last"}` selects each run's last stored round.
@@ -46,6 +48,8 @@ def load(
             evaluation settings, and the results of runs that a correction has invalidated.
         short: Return only the method, the settings that vary, the seed, the status, the round and
             client, the main scores and the run ID. The table "final" always begins with these.
+        baselines: Also return the benchmark's stored baselines that the sweep's tables show. The
+            added column `stored` is true in their rows.
 
     Returns:
         The table, joined with each run's label, method, seed, status, precision and one column per
@@ -70,7 +74,7 @@ def load(
         [2]
     """
     from fedscale.report.search.tuning import with_one_spelling
-    from fedscale.report.values import final_table, short_view  # They import pandas.
+    from fedscale.report.values import final_table, short_view, stored_baselines  # pandas is slow.
 
     filters = dict(where or {})
     mentions_references = not filters.keys().isdisjoint(["label", final_table.REFERENCE])
@@ -93,15 +97,15 @@ def load(
             f"table={table!r}: there is no result table of that name; choose from "
             f"{', '.join(SCHEMAS)}, {final_table.NAME}"
         )
-    doubts: list[str] = []
     if {*wanted_kinds} == {False}:
-        select = partial(_with_swept_references, select, doubts)
+        select = partial(_with_swept_references, select)
+    if baselines and table != "clusters":
+        select = partial(stored_baselines.select, select, table)
     read = partial(user_tables.read, select=select, where=filters, replaced=replaced)
     if isinstance(path_or_uri, list | tuple):
         rows, notes = _read_several(path_or_uri, read)
     else:
         rows, notes = read(cast("Place", path_or_uri))
-    notes += doubts
     if is_final and not replaced:
         rows = with_one_spelling(rows).reset_index(drop=True)
     if short or is_final:
@@ -111,11 +115,6 @@ def load(
         rows = rows[rows["label"].ne("").isin(wanted_kinds)].reset_index(drop=True)
     if is_final and not mentions_references:
         notes += final_table.reference_notes(rows)
-    if is_final and "reference_metric" in rows:
-        notes.append(
-            "the column reference marks the sweep's references; read the logged value of that "
-            "name from the column reference_metric"
-        )
     for note in dict.fromkeys(notes):
         warnings.warn(note, stacklevel=2)
     return rows
@@ -123,7 +122,6 @@ def load(
 
 def _with_swept_references(
     select: user_tables.Selector,
-    doubts: list[str],
     sweep: current.StoredSweep,
     where: Mapping[str, Any],
 ) -> pd.DataFrame:
@@ -133,7 +131,6 @@ def _with_swept_references(
     # The role gives a run its case, so that filter must wait.
     later = {key: where[key] for key in where if key == "case" and key in sweep.runs}
     rows = select(sweep, {key: where[key] for key in where if key not in later})
-    doubts += roles.doubts(sweep.folder, rows)
     rows = roles.as_swept(rows, roles.swept_references(sweep.folder, rows))
     rows = user_tables.filtered(rows, "runs", later)
     if select is final_table.select:

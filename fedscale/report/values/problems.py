@@ -16,16 +16,16 @@ DATASET = "problem.dataset"
 AVERAGED_FOLD = "problem.fold"
 """A run's fold, or NaN without folds. Only a table that averages folds has this column."""
 NUM_FOLDS = "problem.folds"
-_DATASET_KEYS = ("data.name", "data.sha256", "data.test_client", FOLDS, FOLD)
+_DATASET_KEYS = ("data.name", "data.sha256", "data.test_client", "data.validation", FOLDS, FOLD)
 _PARTITION_KEYS = ("data.partition", "data.alpha", "data.labels_per_client", "data.clients")
 
 
 def dataset_of(settings: Mapping[str, object]) -> str:
-    """Return a text that identifies a run's dataset and any held-out client or fold."""
-    name, digest, held_out, *_ = (settings.get(key) or "" for key in _DATASET_KEYS)
+    """Return a text that identifies a run's dataset and any held-out client, split or fold."""
+    name, digest, held_out, validation, *_ = (settings.get(key) or "" for key in _DATASET_KEYS)
     # A column of numbers holds floats if some runs lack the setting.
     position = [*map(int, fold_of(settings) or ())]
-    return f"{digest or name} {held_out}{position or ''}"
+    return f"{digest or name} {held_out}{position or ''}{' validation' if validation else ''}"
 
 
 def dataset_settings(runs: pd.DataFrame) -> list[dict[str, object]]:

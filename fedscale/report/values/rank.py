@@ -6,6 +6,8 @@ import pandas as pd
 
 LOST = ("diverged", "failed")
 """The statuses of the runs that have ended without a result."""
+ENDED = ("completed", *LOST)
+"""A run with any other status is unfinished: it is running, or was stopped or pruned."""
 _DIGITS = 12
 
 

@@ -5,8 +5,7 @@ Such a run is stored once, with the reference's label.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Mapping
 
 import pandas as pd
 
@@ -24,56 +23,27 @@ def swept_references(folder: files.Place, records: pd.DataFrame) -> Mapping[str,
         return {}
     if references_file.is_declared(folder):
         return references_file.read(folder)
-    return {run_id: "" for run_id, is_certain in _candidates(folder).items() if is_certain}
+    return dict.fromkeys(_within_grid(folder), "")
 
 
-def doubts(folder: files.Place, records: pd.DataFrame) -> list[str]:
-    """Warn of the references that may be points of the grid, in a folder that does not tell."""
-    if records["label"].eq("").all() or references_file.is_declared(folder):
-        return []
-    run_ids = [run_id for run_id, is_certain in _candidates(folder).items() if not is_certain]
-    return [
-        f"the reference {label!r} is left out, but may also be a point of the grid; repeat the "
-        "sweep's command with --no-train to record whether it is"
-        for label in records.loc[records["run_id"].isin(run_ids), "label"].unique()
-    ]
-
-
-def _candidates(folder: files.Place) -> dict[str, bool]:
-    """Return whether the grid has all values of each reference that may be one of its points."""
+def _within_grid(folder: files.Place) -> list[str]:
+    """Return the references of which the grid has all values, in a folder that declares none."""
     try:
         runs = current.load(folder, "runs")
     except current.NoValidRunError:
-        return {}
+        return []
+    if has_cases(runs) or trials.COLUMN in runs:  # They lack some combinations of their values.
+        return []
     is_swept = runs["label"] == ""
-    # Neither cases nor a search have every combination of their values.
-    is_plain_grid = not (has_cases(runs) or trials.COLUMN in runs)
     named_values = order.read(folder)
     keys = setting_columns(runs)
-    found: dict[Any, bool] = {}
+    found: list[str] = []
     for method, references in runs[~is_swept].groupby("method"):
-        if _has_every_case(runs[is_swept], method, keys):
-            continue
         swept = runs[is_swept & (runs["method"] == method)]
         known = {key: [*swept[key].unique(), *named_values.get(key, [])] for key in keys}
-        is_new = pd.DataFrame({key: ~references[key].isin(known[key]) for key in keys})
-        is_fixed = swept[keys].nunique(dropna=False) < 2
-        # A grid of two values, one of which is the reference, seems to have a fixed setting.
-        is_possible = is_new.loc[:, is_fixed].sum(axis=1) <= int(is_fixed.all())
-        is_possible |= swept.empty and method in named_values.get("method", [])
-        is_certain = ~is_new.any(axis=1) & is_plain_grid
-        found |= is_certain.set_axis(references["run_id"])[is_possible.to_numpy()].to_dict()
+        is_known = pd.DataFrame({key: references[key].isin(known[key]) for key in keys})
+        found += references.loc[is_known.all(axis=1), "run_id"].tolist()
     return found
-
-
-def _has_every_case(swept: pd.DataFrame, method: object, keys: Sequence[str]) -> bool:
-    """Return whether a method's cases leave no gap in the grid that a reference could fill."""
-    if not has_cases(swept):
-        return False
-    configurations = swept.drop_duplicates(["method", "case", *keys])
-    counts = configurations.groupby(["method", "case"]).size().unstack(fill_value=0)
-    own_counts = counts[counts.index == method].to_numpy()
-    return own_counts.size > 0 and bool(own_counts.min() == counts.to_numpy().max())
 
 
 def as_swept(records: pd.DataFrame, cases: Mapping[str, str]) -> pd.DataFrame:

@@ -104,15 +104,28 @@ def split_name(records: pd.DataFrame) -> str:
 
     Under `data.local_test`, the name starts with "per-client".
     """
-    fractions = records.reindex(columns=["data.validation", "data.local_test"])
-    held_out = pd.to_numeric(fractions["data.validation"], errors="coerce") > 0
-    local = pd.to_numeric(fractions["data.local_test"], errors="coerce") > 0
+    held_out, local = _held_out_and_local(records)
     split = "test"
     if held_out.any():
         split = "validation" if held_out.all() else "validation or test"
     if not local.any():
         return split
     return f"per-client {split}" if local.all() else f"global or per-client {split}"
+
+
+def split_names(records: pd.DataFrame) -> list[str]:
+    """Return the `split_name` of each row."""
+    return [
+        ("per-client " if is_local else "") + ("validation" if is_held_out else "test")
+        for is_held_out, is_local in zip(*_held_out_and_local(records), strict=True)
+    ]
+
+
+def _held_out_and_local(records: pd.DataFrame) -> tuple[pd.Series, pd.Series]:
+    fractions = records.reindex(columns=["data.validation", "data.local_test"])
+    held_out = pd.to_numeric(fractions["data.validation"], errors="coerce") > 0
+    local = pd.to_numeric(fractions["data.local_test"], errors="coerce") > 0
+    return held_out.fillna(value=False), local.fillna(value=False)
 
 
 def client_sample_note(rounds: pd.DataFrame) -> str:
@@ -126,4 +139,4 @@ def client_sample_note(rounds: pd.DataFrame) -> str:
         sizes += ", …"
     if has_values(rounds, "attack.name"):
         return f"Per-client metrics cover {sizes} clients: the honest ones among those evaluated."
-    return f"Per-client metrics cover a fixed random sample of {sizes} clients (data.eval_clients)."
+    return f"Per-client metrics cover a fixed random sample of {sizes} clients."

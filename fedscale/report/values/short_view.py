@@ -30,7 +30,9 @@ def arranged(
     sweeps = list(_runs_by_folder(runs, places))
     keys = _configuration_keys(runs, sweeps)
     settings = [*varying_keys(runs), *(key for key in filtered if "." in key)]
-    leading = [*keys, "reference", *settings, *_ROW_COLUMNS, *_scores(runs, sweeps)]
+    has_baselines = baselines.STORED in rows and rows[baselines.STORED].dtype == bool
+    marks = ["reference", baselines.STORED] if has_baselines else ["reference"]
+    leading = [*keys, *marks, *settings, *_ROW_COLUMNS, *_scores(runs, sweeps)]
     columns = [name for name in dict.fromkeys(leading) if name in rows]
     if short:
         is_empty = rows[columns].isna().all() & (len(rows) > 0)

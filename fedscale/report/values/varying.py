@@ -11,18 +11,20 @@ from collections.abc import Sequence
 
 import pandas as pd
 
-from fedscale.core.keys import selector_key
+from fedscale.core.keys import NOISE_SOURCE_KEYS, selector_key
 from fedscale.report.values.differences import TOP_LEVEL_KEYS
 
 _SPLIT_HASH = "data.split_sha256"
 """This setting follows from others, such as early stopping, which tables show in its place."""
+_CALIBRATION = "privacy.calibration"
+"""The default of this setting follows from others, such as `regime.participation`."""
 
 
 def setting_columns(records: pd.DataFrame) -> list[str]:
     """Return the columns of the settings that affect results."""
     # `TOP_LEVEL_KEYS` are the settings without a dot, such as `rounds`.
     keys = [name for name in records.columns if "." in name or name in TOP_LEVEL_KEYS]
-    return [name for name in keys if name != _SPLIT_HASH]
+    return [name for name in keys if name not in (_SPLIT_HASH, *NOISE_SOURCE_KEYS)]
 
 
 def varying_keys(records: pd.DataFrame) -> list[str]:
@@ -45,6 +47,10 @@ def varying_keys(records: pd.DataFrame) -> list[str]:
         others = [name for name in varying if name != digest]
         names = [name for name in others if name.startswith(digest.partition(".")[0])]
         if not varies_within(runs, [*group_columns, *names], digest):
+            varying = others
+    if _CALIBRATION in varying:
+        others = [name for name in varying if name != _CALIBRATION]
+        if not varies_within(runs, [*group_columns, *others], _CALIBRATION):
             varying = others
     return ["case", *varying] if has_cases(records) else varying
 

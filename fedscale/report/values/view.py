@@ -149,13 +149,6 @@ class SweepView:
         """A text such as "2 diverged (FedAvg, local.lr=10)" for each row that lacks some runs."""
         return lost_runs.entries(self.summary.rows, self.summary.swept_keys)
 
-    @cached_property
-    def beside_lost_runs(self) -> set[str]:
-        """The IDs of the runs whose configuration has a failed or diverged run."""
-        rows = self.summary.rows
-        affected = rows.index[ranking.has_lost_seeds(rows)]
-        return {run.run_id for row in affected for run in self.summary.cells[row].runs}
-
 
 def axis_of(runs: pd.DataFrame, keys: Sequence[str]) -> str:
     """Choose the swept setting for the x axis, preferring the first numeric one in `keys`.
