@@ -72,7 +72,7 @@ def test_tables_leave_it_out_until_its_command_has_trained_it_again(capsys):
         assert run_id in set(fs.load(FOLDER, table, replaced=True)["run_id"])
     assert fs.load_run(FOLDER, run_id).summary["accuracy_mean"] == WRONG_SCORE
     comparison = fs.compare("results")
-    assert len(comparison.to_frame()) == 1 and NOTICE in comparison.to_markdown()
+    assert len(comparison.to_frame()) == 1 and NOTICE in repr(comparison)
 
     assert train(grid) == 2
     assert "1 stored run(s) may be wrong" in capsys.readouterr().out

@@ -21,7 +21,7 @@ def differences(root, columns, **options):
     row = comparison._table.data.iloc[-1]
     prefix = "accuracy_difference "
     found = {name.removeprefix(prefix): row[name] for name in row.index if name.startswith(prefix)}
-    return found, comparison.to_markdown()
+    return found, repr(comparison)
 
 
 @pytest.mark.parametrize("own_rate", [0.05, pytest.param(0.1, marks=pytest.mark.slow)])

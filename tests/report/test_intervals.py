@@ -102,7 +102,7 @@ def test_both_tables_take_the_interval_over_the_repeats(tmp_path):
         assert "over repeated searches" in text and "chosen values only" not in text
         assert "spiked or diverged in 1 of 6 test runs" in text
     details = typesetting.markdown(appendix.table(comparison._grid))
-    assert details.count("| local.lr |") == 6
+    assert details.count("| learning rate |") == 6
     assert "The trials of FedProx include the values chosen for FedAvg." in details
 
 

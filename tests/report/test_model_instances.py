@@ -28,6 +28,6 @@ def test_a_table_averages_the_instances_from_several_sweeps(tmp_path):
 def test_tables_and_watch_count_the_runs_that_they_leave_out(tmp_path, capsys):
     for interval in (1, 2):
         save(tmp_path, "s", 0.5, eval_every=interval)
-    assert "leaves out 1 superseded run" in fs.compare(tmp_path).to_markdown()
+    assert "leaves out 1 superseded run" in repr(fs.compare(tmp_path))
     assert fedscale(f"watch {tmp_path} --once") == 0
     assert "1 invalidated, superseded or unselected" in capsys.readouterr().out

@@ -95,7 +95,7 @@ def test_folds_in_one_file_are_named_and_never_cleaned():
     with pytest.warns(UserWarning, match=r"leaves out 2 .* of rows\.csv.* replaced=True"):
         assert len(fs.load("results/runs")) == 1
     assert len(fs.load("results/runs", replaced=True)) == models_after_cleaning("results") == 3
-    assert "leaves out 2" in fs.compare("results/runs").to_markdown()
+    assert "leaves out 2" in repr(fs.compare("results/runs"))
 
     shutil.rmtree("results/runs/_versions")  # Release 0.8 recorded no versions of files.
     with pytest.warns(UserWarning, match=r"different contents of rows\.csv"):

@@ -229,7 +229,7 @@ def test_a_chain_of_warm_starts_is_stale_kept_and_restorable(project, capsys):
     train("mine.py:Mine")
     shutil.move("results", "moved")
     assert statuses("moved/runs", *chain) == "superseded stale stale"
-    assert "earlier version of the weights" in fs.compare("moved/runs").to_markdown()
+    assert "earlier version of the weights" in repr(fs.compare("moved/runs"))
     assert fedscale("runs clean moved --yes") == 0
     assert len(checkpoint.saved_runs("moved", "runs")) == 4
     assert fedscale(f"runs remove moved {chain[0].run_id} --dry-run") == 0

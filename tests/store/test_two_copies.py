@@ -137,7 +137,7 @@ class Author:
         table = fs.compare(results, "main", columns="local.lr", values="loss")
         cells = table.to_frame().to_numpy(float).ravel()
         assert sorted(cells[~np.isnan(cells)]) == pytest.approx(sorted(means))
-        return table.to_markdown()
+        return repr(table)
 
 
 def exchange(first, second):

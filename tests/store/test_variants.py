@@ -157,7 +157,7 @@ class User:
             cells = table.to_frame().to_numpy(float).ravel()
             means = sorted(map(np.mean, losses.values()))
             assert sorted(cells[~np.isnan(cells)]) == pytest.approx(means)
-            assert ("leaves out" in table.to_markdown()) == bool(hidden)
+            assert ("leaves out" in repr(table)) == bool(hidden)
 
     def clean(self):
         """Clean, also while every difference is mistaken for an edit."""

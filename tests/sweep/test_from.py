@@ -188,11 +188,11 @@ def test_an_ablation_reuses_the_winners_runs_and_both_are_exported(without_ray, 
     assert scores.loc["full", "accuracy"] == pytest.approx(100 * main.table()["accuracy"][0])
     fs.compare("results", "main").save()
     row = Path("results/paper/main_appendix.md").read_text().splitlines()[2].split(" | ")
-    assert row[3].endswith("(log)") and row[4] == "2" and row[5].endswith(" seconds")
+    assert row[3].endswith("(log)") and row[4] == "2" and float(row[5]) >= 0
     table = _appendix_files(fs.compare("results", "abl", rows="case")._grid, "abl")
     rows = [row.split(",")[:2] for row in table["abl_appendix.csv"].splitlines()[1:]]
     assert rows == [["full", "local.lr"], ["full", "local.mu"], ["no proximal term", "local.lr"]]
-    assert "The tuned values come from the sweep main." in table["abl_appendix.md"]
+    assert "The tuned values come from a separate search." in table["abl_appendix.md"]
 
 
 def test_an_interrupted_addition_blocks_only_its_own_methods():

@@ -215,7 +215,7 @@ def _caption(grid: Arrangement) -> Iterator[str]:
         yield (
             f"The trials were scored by {metrics} on validation data, with seeds that the test "
             "runs do not use. The best trials were repeated with further seeds, and ranked first "
-            "by the stability of training and then by their mean score. The tuning time covers "
+            "by stability and then by their mean score. The tuning time covers "
             "all these runs."
         )
     elif selections:
