@@ -1,4 +1,4 @@
-"""A run says when it rescales images for a custom model, and `data.scale=keep` prevents that."""
+"""A custom model gets arrays in [0, 1] unchanged, and a run says when it rescales other images."""
 
 import numpy as np
 import pytest
@@ -46,7 +46,28 @@ def test_kept_images_give_the_outputs_of_pytorch(divisor, fast_paths, module, tm
 
     continued = fs.run(config(images, module, **{"warm_start.path": str(path)}))
     assert continued.rounds["loss"].iloc[-1] == pytest.approx(loss, rel=1e-4)
-    assert "data.scale=keep replaces" in continued.summary["warnings"]
+    assert "data.scale" not in continued.summary["warnings"]
+    stated = config(images, module, **{"warm_start.path": str(path), "data.scale": "none"})
+    assert "data.scale=keep replaces" in load_problem(stated).format_warnings[0]
+    assert "rescaled" not in caplog.text
+
+
+def test_arrays_from_0_to_1_reach_a_custom_model_unchanged_by_default(module, caplog):
+    images = PIXELS.astype(np.float32) / 255
+    default = config(images, module)
+    assert default.run_id == config(images, module, **{"data.scale": "keep"}).run_id
+    assert default.replace({"local.lr": 0.1}).data.scale == "keep"
+    assert default.replace({"backbone.name": "mlp"}).run_id == config(images, "mlp").run_id
+    assert config(images, "mlp").replace({"backbone": module}).run_id == default.run_id
+
+    rescaled = config(images, module, **{"data.scale": "none"})
+    assert rescaled.replace({"local.lr": 0.1}).data.scale == "none"
+    assert rescaled.run_id == config(PIXELS, module).run_id != default.run_id
+
+    # The same images have just been passed as bytes, which must not change this run.
+    expected = module(torch.tensor(images[:20])).detach()
+    loss = nn.functional.cross_entropy(expected, torch.tensor(LABELS[:20])).item()
+    assert fs.run(default).rounds["loss"].iloc[-1] == pytest.approx(loss, rel=1e-4)
     assert "rescaled" not in caplog.text
 
 
