@@ -29,6 +29,7 @@ __all__ = ["OT", "OTMerge", "merge_neighbourhoods", "ot_merge", "sample_starts",
 
 CHUNK_ELEMENTS = 2**23
 """The most prompt elements, including padding, in one batched call; 64 MiB in float64."""
+_DIAGNOSTICS = ("merge_objective", "merge_delta", "merge_bound")
 
 
 class OT(Merge):
@@ -41,7 +42,7 @@ class OT(Merge):
 
     key: ClassVar[str] = "ot"
     has_diagnostics: ClassVar[bool] = True
-    columns: ClassVar[tuple[str, ...]] = ("merge_objective", "merge_delta", "merge_bound")
+    columns: ClassVar[tuple[str, ...]] = ("merge_transported", *_DIAGNOSTICS)
 
     epsilon: Positive = 0.01
     """Entropic regularization ε."""
@@ -109,7 +110,7 @@ class OT(Merge):
         )
 
         # Receivers without neighbours are in none of the solver's batches, and keep NaN in both
-        # tensors. A row of `diagnostics` has the values of the class's three `columns`.
+        # tensors. A row of `diagnostics` has the values of the three `_DIAGNOSTICS`.
         diagnostics = torch.full((len(own_rows), 3), torch.nan, dtype=torch.float64)
         transported_shares = sender_prompts.new_full((len(own_rows),), torch.nan)
 
@@ -136,7 +137,7 @@ class OT(Merge):
         notes = cast("Clients", neighbourhood).notes
         notes["merge_transported"] = transported_shares.double().cpu().numpy()
         if neighbourhood.run.diagnostics:
-            for column, values in zip(self.columns, diagnostics.T, strict=True):
+            for column, values in zip(_DIAGNOSTICS, diagnostics.T, strict=True):
                 neighbourhood.log(column, values)
         return Payload(prompts=merged_prompts)
 

@@ -17,6 +17,7 @@ from typing import Any
 from fedscale.benchmarks.definition.base import Benchmark, is_condition
 from fedscale.config import BASES, ConfigError, RunConfig, check_key
 from fedscale.config.slots import call_config_hook
+from fedscale.config.unread_settings import unread_settings
 from fedscale.core.part import Part
 from fedscale.sweep.axes import (
     Axis,
@@ -36,7 +37,7 @@ def default_axes(
     base: RunConfig, overrides: Mapping[str, Any], benchmark: Benchmark | None
 ) -> dict[str, Axis]:
     """Return the default ranges of the settings that the user's `overrides` leave open."""
-    fixed_keys = {*overrides, *base.ignored_settings}
+    fixed_keys = {*overrides, *base.ignored_settings, *unread_settings(base)}
     # An override can be a whole component (`Part`). It fixes the settings that were passed to it.
     for component in overrides.values():
         if isinstance(component, Part):
