@@ -63,7 +63,7 @@ def walk(rng):
 
 
 @pytest.mark.parametrize("seed", range(10))
-@pytest.mark.parametrize("form", ["frame", "file", "sites", "arrays", "images"])
+@pytest.mark.parametrize("form", ["frame", "file", "sites", "arrays", "images", "edited"])
 def test_no_related_samples_lie_on_both_sides_of_a_split(tmp_path, form, seed):
     rng = np.random.default_rng(seed)
     name = rng.choice(["patient_id", "subject", "recordingId", "animal"])
@@ -87,15 +87,27 @@ def test_no_related_samples_lie_on_both_sides_of_a_split(tmp_path, form, seed):
     elif form == "arrays":
         data = rows.iloc[:, :6].to_numpy(), rows.label.to_numpy()
         relations = [original]
-    elif form == "images":
+    elif form in ("images", "edited"):
         data = tmp_path / "images"
         original = np.sort(rng.integers(0, 40, 90))
         pixels = rng.integers(0, 256, (40, 4, 4, 3), np.uint8)
         for row, source in enumerate(original):
-            (data / f"c{source // 20}").mkdir(parents=True, exist_ok=True)
-            Image.fromarray(pixels[source]).save(data / f"c{source // 20}/{row:03}.png")
+            copy = row - np.searchsorted(original, source)
+            is_edited = form == "edited"  # Only its name ties such a copy to its original.
+            stem = f"{source:03}" + f"_aug{copy}" * bool(copy) if is_edited else f"{row:03}"
+            folder = data / f"c{source // 20}"
+            folder.mkdir(parents=True, exist_ok=True)
+            Image.fromarray(pixels[source] ^ np.uint8(copy * is_edited)).save(
+                folder / f"{stem}.png"
+            )
         relations = [original]
     assert_apart(divide(data, keys), *relations)
+
+
+def test_an_array_named_groups_forms_groups():
+    rows, patient = visits(np.random.default_rng(0))
+    data = {"x": rows.iloc[:, :6].to_numpy(), "y": rows.label.to_numpy(), "groups": patient}
+    assert_apart(divide(data), patient)
 
 
 def test_one_note_names_the_groups_and_the_setting_that_ignores_them():

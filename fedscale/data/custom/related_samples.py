@@ -28,6 +28,8 @@ _MAX_MERGED_SHARE = 0.2
 """The same limit for a further relation, which merges the groups of the earlier ones."""
 _MAX_LATE_SHARE = 0.1
 """The share of the training rows of a series that may be later than its median test row."""
+_GROUPS_ARRAY = "groups"
+"""The name that scikit-learn's splitters give to the group of each sample."""
 _AT_RANDOM = f"data.group_by={NO_GROUPS}"
 
 
@@ -165,7 +167,7 @@ def _group_ids(
     features = {name: columns.pop(name) for name in table.sample.columns if name in columns}
     for name, column in columns.items():
         was_left_out = frame is not None and name in frame._left_out
-        if was_left_out or looks_like_id(name, column):
+        if was_left_out or name == _GROUPS_ARRAY or looks_like_id(name, column):
             codes = encode_column(column)
             if is_group_id(name, codes, table.sample, clients):
                 yield name, codes

@@ -30,7 +30,8 @@ def as_numbers(column: pa.ChunkedArray) -> np.ndarray:
         column = column.combine_chunks().dictionary_encode().indices
     elif pa.types.is_temporal(column.type):
         column = column.cast(pa.timestamp("us"), safe=False).cast(pa.int64())
-    return np.asarray(column.cast(pa.float64(), safe=False).to_numpy(zero_copy_only=False))
+    values = column.cast(pa.float64(), safe=False).to_numpy(zero_copy_only=False)
+    return np.where(np.isinf(values), np.nan, values)  # Encoding the column refuses them later.
 
 
 def copied_rows(columns: Mapping[str, pa.ChunkedArray], total: int) -> np.ndarray | None:
