@@ -45,6 +45,8 @@ def pytest_xdist_auto_num_workers(config):
 def pytest_configure(config):
     """Disable cloud credential look-ups, fsync and timed dry runs; use one CPU per xdist worker."""
     os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
+    # Private runs repeat in every session, and no key is created in the developer's home folder.
+    os.environ["FEDSCALE_PRIVACY_KEY"] = "5eed" * 16
     # At their default priority, Ray's workers hardly advance beside a test that polls them.
     os.environ["RAY_worker_niceness"] = "0"  # noqa: SIM112
     os.fsync = lambda handle: None  # slow, and no test simulates a power failure

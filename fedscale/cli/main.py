@@ -27,6 +27,7 @@ from fedscale.cluster.slurm import slurm_script
 from fedscale.config import ConfigError, RunConfig, method_list, parse_overrides, preset, scales
 from fedscale.config.methods import METHODS
 from fedscale.config.subsets import printed_by
+from fedscale.core.credentials import without_credentials
 from fedscale.core.install import install_command
 from fedscale.core.keys import RUNS
 from fedscale.data import catalogue
@@ -77,6 +78,11 @@ def cli() -> None:
 @click.option(
     "--save-model", metavar="FILE.safetensors", help="Save the trained models and settings."
 )
+@click.option(
+    "--public-statistics",
+    is_flag=True,
+    help="Let --save-model write a private run's exact statistics, such as categories and means.",
+)
 @click.option("--dry-run", is_flag=True, help="Print the settings and a memory estimate only.")
 @click.option("--run-id", help="Train only if the settings, data and code give this run ID.")
 def run_(
@@ -87,11 +93,17 @@ def run_(
     results: str | None,
     address: str,
     save_model: str | None,
+    public_statistics: bool,
     dry_run: bool,
     benchmark: str | None = None,
     run_id: str | None = None,
 ) -> int:
     """Implement `fedscale run`: train one method once and print a line per evaluation."""
+    if public_statistics and save_model is None:
+        raise ConfigError(
+            "--public-statistics: this option concerns only the model file; add --save-model, or "
+            "remove it"
+        )
     config = _parse_config(method, scale, overrides, benchmark)
     if run_id not in (None, config.run_id):
         raise ConfigError(
@@ -115,8 +127,11 @@ def run_(
     if save_model is not None:
         # This module loads PyTorch, so it is imported only if the models are saved at the end.
         from fedscale.saved import models as saved_models
+        from fedscale.saved import private_file
 
         saved_models.check_path(save_model)  # A bad path should fail before training.
+        if not public_statistics:
+            private_file.check_before_training(config, save_model)
 
     run_output.print_heading(config, console)
     print_evaluation = partial(run_output.print_evaluation, config, console)
@@ -127,13 +142,13 @@ def run_(
                 config, address=resolved_address, results=results, on_measure=print_evaluation
             )
     except RUN_ERRORS as error:
-        print(f"{config.run_id}: {error}", file=sys.stderr)
+        print(without_credentials(f"{config.run_id}: {error}"), file=sys.stderr)
         return FAILED
     run_output.print_outcome(result, console)
     if results:
         console.print(f"results: {display_path(join(results, RUNS))}")
     if save_model is not None:
-        saved_models.save_model(result, save_model)
+        saved_models.save_model(result, save_model, public_statistics=public_statistics)
         console.print(f"models:  {save_model}")
     return 0
 

@@ -290,6 +290,13 @@ def forget_finished_trials(controller: Any) -> None:
             shutil.rmtree(trial.local_path, ignore_errors=True)
 
 
+def omit_trials_from_snapshots(controller: Any) -> None:
+    """Keep Ray Tune from writing the trials' pickled configurations, which may hold secrets."""
+    with _fallback("Ray Tune's temporary files contain secret settings"):
+        if controller._get_trial_checkpoints is not dict:
+            controller._get_trial_checkpoints = dict
+
+
 def keep_idle_actors(controller: Any, trial: Any, count: int) -> None:
     """Make Ray Tune keep `count` more idle actors like that of `trial` until its experiment ends.
 

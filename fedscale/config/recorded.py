@@ -21,6 +21,7 @@ from fedscale.config.run import RunConfig
 from fedscale.config.settings import ConfigError, choices, format_validation_error, make_component
 from fedscale.config.slots import BASES, DEFAULTS, resolve_component
 from fedscale.core.containers.mappings import without
+from fedscale.core.credentials import is_placeholder
 from fedscale.core.keys import LATER, fill_added_settings, selector_key
 from fedscale.core.part import CORRECTION_PREFIX, Part
 from fedscale.store.migrations import old_configs
@@ -60,11 +61,25 @@ def restore_component(slot: str, written: Any, own: Any = None) -> Part:
     settings = without(written, *skipped)
     if isinstance(own, Part) and own.model_fields_set - written.keys():
         settings = _with_renamed_settings(settings, own)
+    settings = _with_secrets(cls, settings, own)
     component: Part = make_component(cls, settings)
     # A component that was stored without its correction's label must behave as it did in that run.
     if not code and hasattr(component, "without_correction"):
         component = component.without_correction()
     return component
+
+
+def _with_secrets(cls: type[Part], stored: Mapping[str, Any], own: Any) -> dict[str, Any]:
+    """Replace the secrets that were not stored by those of the caller's component, or defaults."""
+    settings = dict(stored)
+    for name, field in cls.model_fields.items():
+        if not is_placeholder(name, stored.get(name)):
+            continue
+        if isinstance(own, Part):
+            settings[name] = getattr(own, name)
+        elif not field.is_required():
+            del settings[name]
+    return settings
 
 
 def _with_renamed_settings(stored: Mapping[str, Any], edited: Part) -> dict[str, Any]:

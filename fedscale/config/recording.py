@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary
 
 from fedscale.config import setting_columns, source_files
 from fedscale.config.run import RunConfig
-from fedscale.core.credentials import without_credentials
+from fedscale.core.credentials import public_value
 from fedscale.core.part import Part
 from fedscale.data.custom.loading import with_earlier_hashes
 from fedscale.identity.portable_hash import python_of
@@ -198,5 +198,5 @@ def _kind(version: Version) -> tuple[str, str]:
 def defaults(component: type[Part]) -> dict[str, bool | int | float | str]:
     """Return the defaults of a component's scalar settings, without credentials."""
     fields = component.model_fields
-    values = {name: without_credentials(field.default) for name, field in fields.items()}
+    values = {name: public_value(name, field.default) for name, field in fields.items()}
     return {name: value for name, value in values.items() if type(value) in (bool, int, float, str)}

@@ -24,6 +24,7 @@ from pydantic import ValidationError
 from fedscale.config import loading, methods
 from fedscale.config.bounds import within_bounds
 from fedscale.config.similarity import key_similarity
+from fedscale.core.credentials import HIDDEN, is_placeholder, is_secret
 from fedscale.core.factories import unsettable_reason, uses_function_default
 from fedscale.core.introspection.classes import is_builtin_class, subclasses
 from fedscale.core.keys import SPELLINGS
@@ -276,7 +277,16 @@ def apply_overrides(old: Part, base: type[Part], typed: Mapping[str, Any]) -> Pa
         # would silently change the built-in setting and never reach the factory.
         if unsettable_reason(kind, name):
             raise ConfigError(f"{base.slot}.{name}={value}: {_explain_unknown_setting(kind, name)}")
-    return make_component(kind, {**inherited_settings(old, kind, settings), **settings})
+    inherited = inherited_settings(old, kind, settings)
+    for name in [name for name, value in settings.items() if is_placeholder(name, value)]:
+        field = kind.model_fields.get(name)
+        if field and name not in inherited and not is_secret(name, field.default):
+            raise ConfigError(
+                f"{base.slot}.{name}={HIDDEN}: this word stands for a secret that was not stored; "
+                "replace it with the secret, or remove the setting"
+            )
+        del settings[name]
+    return make_component(kind, {**inherited, **settings})
 
 
 def format_validation_error(error: ValidationError, prefix: str = "") -> str:

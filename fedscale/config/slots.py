@@ -27,7 +27,7 @@ from fedscale.config.settings import (
 )
 from fedscale.config.user_errors import wrap_component_error
 from fedscale.config.warm_start import WarmStart
-from fedscale.core.credentials import without_credentials
+from fedscale.core.credentials import public_value
 from fedscale.core.introspection.classes import is_builtin_class
 from fedscale.core.keys import OPTIONAL_SLOTS
 from fedscale.core.part import Part
@@ -301,7 +301,7 @@ def component_settings(part: Part, code: str) -> dict[str, Leaf]:
     # `origin`, the place from which its class was loaded. It also gets the hash of its source code,
     # so that editing the code changes the run ID.
     code_hash = {"code": code} if part.origin else {}
-    settings = {name: without_credentials(value) for name, value in iter_settings(part)}
+    settings = {name: public_value(name, value) for name, value in iter_settings(part)}
     return {part.selector: part.display_name, **code_hash, **settings}
 
 

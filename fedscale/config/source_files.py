@@ -7,6 +7,7 @@ import os
 from collections.abc import Mapping
 
 from fedscale.core.containers.mappings import without
+from fedscale.core.credentials import contains_secret
 from fedscale.identity.snapshot import Snapshot
 from fedscale.store.current import split_folder
 from fedscale.store.history import commands, invocation
@@ -28,13 +29,19 @@ def digests(snapshot: Snapshot) -> dict[str, str]:
 
 
 def store(folder: files.Place, snapshots: Mapping[str, Snapshot]) -> dict[str, Source]:
-    """Store the files that git does not ignore, and return the record of each snapshot."""
+    """Store the files without secrets that git does not ignore; return each snapshot's record."""
     locations = {path for snapshot in snapshots.values() for path in snapshot.locations.values()}
     ignored = {path: reason for path in sorted(locations) if (reason := _reason_to_omit(path))}
     sources = {}
     contents = set()
     for code, snapshot in snapshots.items():
-        omitted = [path for path, location in snapshot.locations.items() if location in ignored]
+        omitted = []
+        for path, content in snapshot.files.items():
+            location = snapshot.locations.get(path, path)  # A notebook's cells have no file.
+            if contains_secret(content):
+                ignored[location] = "contains a secret"
+            if location in ignored:
+                omitted.append(path)
         kept = without(digests(snapshot), *omitted)
         roots = sorted(snapshot.import_roots)
         sources[code] = Source(kept, roots, snapshot.reference, snapshot.edited, omitted)

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Protocol
 import numpy as np
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
-from fedscale.core.credentials import without_credentials
+from fedscale.core.credentials import public_value, without_credentials
 from fedscale.core.introspection.signatures import own_annotations
 from fedscale.core.keys import spell_setting
 from fedscale.core.payload import ClientStats, Payload
@@ -598,7 +598,7 @@ class Part(BaseModel):
     def __repr_args__(self) -> Iterator[tuple[str | None, Any]]:
         # Ray Tune writes each run's `repr` to its logs.
         for name, value in super().__repr_args__():
-            yield name, without_credentials(value)
+            yield name, public_value(name or "", value)
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name.startswith("_"):  # Private attributes are not settings, and may be assigned.

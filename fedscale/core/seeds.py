@@ -7,6 +7,7 @@ a crash or moved to another worker.
 from __future__ import annotations
 
 import hashlib
+import hmac
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Literal
@@ -41,6 +42,24 @@ PURPOSES = (
 _PURPOSE_INDEX = {purpose: index for index, purpose in enumerate(PURPOSES)}
 
 
+class SecretSeed(int):
+    """A 256-bit seed that comes from the user's privacy key, and is never printed.
+
+    NumPy's `SeedSequence` and PCG64 are not one-way, so the numbers of one ordinary stream may
+    reveal all others. Each stream of a secret seed is instead a Philox generator with a key of its
+    own, derived with HMAC.
+    """
+
+    def __repr__(self) -> str:
+        return "SecretSeed(…)"
+
+    def stream(self, name: str, round: int, client: int) -> np.random.Generator:
+        """Return the generator with this name for a round and a client."""
+        message = f"{name} {round} {client}".encode()
+        digest = hmac.digest(self.to_bytes(32, "big"), message, "sha256")
+        return np.random.Generator(np.random.Philox(np.frombuffer(digest, "<u4")))
+
+
 def stream(seed: int, purpose: str, round: int = 0, client: int = 0) -> np.random.Generator:
     """Return a new random generator that depends only on the arguments, in every process.
 
@@ -63,6 +82,8 @@ def stream(seed: int, purpose: str, round: int = 0, client: int = 0) -> np.rando
             f"seed, round and client must be >= 0, got {seed}, {round}, {client}; "
             "a random generator cannot be seeded with negative values"
         )
+    if isinstance(seed, SecretSeed):
+        return seed.stream(f"purpose {purpose}", round, client)
     key = (_PURPOSE_INDEX[purpose], round, client)
     if max(seed, round, client) < 2**32:
         # This branch gives the same generator as the one below, but faster. SeedSequence turns its
@@ -86,6 +107,8 @@ def initialization_streams(
 
 def component_stream(seed: int, name: str, round: int = 0, client: int = 0) -> np.random.Generator:
     """Return a random generator determined by the seed, a component's name, round and client."""
+    if isinstance(seed, SecretSeed):
+        return seed.stream(f"component {name}", round, client)
     name_hash = _name_hash(name)
     fits_32_bits = min(seed, round, client) >= 0 and max(seed, round, client) < 2**32
     if fits_32_bits and name_hash < 2**64:

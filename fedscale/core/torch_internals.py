@@ -440,3 +440,16 @@ def cpu_has_bfloat16() -> bool:
         return bool(capabilities.get("avx512_bf16") or capabilities.get("amx_tile"))
     checks = torch.cpu._is_avx512_bf16_supported, torch.cpu._is_amx_tile_supported
     return any(is_supported() for is_supported in checks)
+
+
+def mersenne_state(words: Tensor) -> Tensor:
+    """Return the state of a CPU generator whose Mersenne Twister has these 624 int64 `words`."""
+    state = torch.Generator().manual_seed(0).get_state()
+    # The words follow the seed, two flags and a position. Seeding copies the seed into the first
+    # word, and makes the second one 1 for the seed 0.
+    header_bytes = 24
+    stored_words = state[header_bytes : header_bytes + words.nbytes].view(torch.int64)
+    if stored_words[:2].tolist() != [0, 1]:
+        raise _unsupported("draw a custom mechanism's noise", "its generator has another layout")
+    stored_words.copy_(words)
+    return state

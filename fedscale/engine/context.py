@@ -26,6 +26,7 @@ from fedscale.engine import blocks, devices, scheduling
 from fedscale.engine.hooks import calls
 from fedscale.engine.problems import Problem, precomputes_features, shifted_problem
 from fedscale.engine.rounds.messages import sent_entries
+from fedscale.engine.secret_seed import secret_seed
 from fedscale.engine.stored_features import load_features
 from fedscale.engine.warm_start.loading import StartingWeights
 from fedscale.engine.warm_start.privacy_history import PrivacyHistory
@@ -119,6 +120,12 @@ class RunContext:
     def _privacy_history(self) -> PrivacyHistory:
         """What the trainings before a warm start mean for this run's privacy."""
         return PrivacyHistory(self.run, self.problem.saved_weights)
+
+    @cached_property
+    def _fresh_seed(self) -> int | None:
+        """The seed that replaces the run's in all draws on which privacy rests, if there is one."""
+        secret = secret_seed(self.run, self._unshifted_problem)
+        return self._privacy_history.fresh_seed if secret is None else secret
 
     @property
     def ids(self) -> np.ndarray:
@@ -363,5 +370,5 @@ class RunContext:
             chunked=not (self.dense or is_whole_worker),
             _batch_orders=self._batch_orders,
             _warnings=self.warnings,
-            _fresh_seed=self._privacy_history.fresh_seed,
+            _fresh_seed=self._fresh_seed,
         )

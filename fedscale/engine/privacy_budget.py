@@ -33,7 +33,7 @@ def describe_privacy(worker: ClientWorker) -> tuple[list[Training], int | None]:
     own = Training.of(context.run.flat())
     if uses_dp_sgd(context.run):
         own = own._replace(noisy_steps=_new_accountant(context).planned_steps())
-    return [*history.earlier, own], history.fresh_seed
+    return [*history.earlier, own], context._fresh_seed
 
 
 def _new_accountant(context: RunContext) -> SampleAccountant:

@@ -427,7 +427,11 @@ class Clients(protocols.Clients):
     @property
     def _privacy_seed(self) -> int:
         """The seed of privacy noise and of DP-SGD's batches."""
-        return self.run.seed if self._fresh_seed is None else self._fresh_seed
+        if self._fresh_seed is not None:
+            return self._fresh_seed
+        if self.run.privacy and self.run.privacy.sha256:
+            raise RuntimeError("the privacy key did not reach this worker; please report this bug")
+        return self.run.seed
 
     def _noise_rng(self, privacy: Part, client: int = 0) -> np.random.Generator:
         """Return the generator of a client's or the server's privacy noise in this round."""

@@ -58,6 +58,7 @@ class PrivateGradients:
         mean_sizes = schedule.drawn[order] / schedule.steps[order]
         self.mean_sizes = torch.tensor(mean_sizes, dtype=torch.float32, device=device)
 
+        self.is_secret = isinstance(clients._privacy_seed, seeds.SecretSeed)
         stream = partial(seeds.component_stream, clients._privacy_seed, round=clients.step.round)
         ids = [clients.ids[place] for place in order]
         self.noise_rngs = [stream("<DP-SGD noise>", client=client) for client in ids]
@@ -185,7 +186,7 @@ class PrivateGradients:
         noise = torch.empty(sum(sizes), device=self.learner.device)
         parts = dict(zip(names, noise.split(sizes), strict=True))
         for client in range(num_clients):
-            _fill_standard_normal(noise, self.noise_rngs[client])
+            _fill_standard_normal(noise, self.noise_rngs[client], self.is_secret)
             for name, part in parts.items():
                 sums[name][client].view(-1).add_(part, alpha=self.noise_stds[client])
 
@@ -197,10 +198,12 @@ def _passes(batch_sizes: Sequence[int], limit: int) -> Iterator[tuple[int, slice
             yield client, slice(start, min(start + limit, stop))
 
 
-def _fill_standard_normal(noise: Tensor, rng: np.random.Generator) -> None:
+def _fill_standard_normal(noise: Tensor, rng: np.random.Generator, is_secret: bool) -> None:
     if noise.device.type == "cpu":
         # PyTorch's CPU generator uses only 32 bits of its seed, so a long run would repeat noise.
         rng.standard_normal(dtype=np.float32, out=noise.numpy())
+    elif is_secret:  # The 64-bit seed of a GPU's generator could be searched.
+        noise.copy_(torch.from_numpy(rng.standard_normal(len(noise), np.float32)))
     else:
         generator = torch.Generator(noise.device).manual_seed(int(rng.integers(2**63)))
         noise.normal_(generator=generator)

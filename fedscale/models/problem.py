@@ -54,6 +54,7 @@ class Problem:
         public: the samples of another dataset that `data.public` names.
         saved_weights: the models of `warm_start.path`, one item per saved seed.
         format_warnings: what the saved model's preprocessing leaves out of the dataset.
+        privacy_key: the user's key if the runs need it. It travels with the data that it protects.
         _inherited: the saved model of one run, while that run's learner is built.
     """
 
@@ -64,6 +65,7 @@ class Problem:
     public: Split | None = None
     saved_weights: tuple[SavedWeights, ...] = ()
     format_warnings: tuple[str, ...] = ()
+    privacy_key: bytes = field(default=b"", repr=False, kw_only=True)
     _inherited: InheritedWeights | None = None
 
     def sent(self, machines: int) -> Problem:

@@ -9,7 +9,10 @@ from contextlib import contextmanager
 import numpy as np
 import torch
 
+from fedscale.core.torch_internals import mersenne_state
 from fedscale.models.full.dropout import preserve_rng_state, rng_state
+
+_MERSENNE_WORDS = 624
 
 
 def seed_rng(seed: int, device: torch.device) -> None:
@@ -37,6 +40,20 @@ def preserve_generators(device: torch.device) -> Iterator[None]:
         finally:
             random.setstate(python_state)
             np.random.set_state(numpy_state)
+
+
+@contextmanager
+def fill_generators(rng: np.random.Generator) -> Iterator[None]:
+    """Draw the whole state of the CPU's global generators from `rng` for the `with` block.
+
+    Seeding PyTorch's or NumPy's generator would leave only 2³² possible sequences.
+    """
+    torch_words, numpy_words, python_words = rng.integers(2**32, size=(3, _MERSENNE_WORDS))
+    with preserve_generators(torch.device("cpu")):
+        torch.default_generator.set_state(mersenne_state(torch.from_numpy(torch_words)))
+        np.random.seed(numpy_words)
+        random.seed(python_words.astype("<u4").tobytes())
+        yield
 
 
 def generator_states(device: torch.device) -> tuple[object, ...]:

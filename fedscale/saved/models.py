@@ -17,7 +17,6 @@ which computes the forward pass in training too. `load_model` wraps both in a `M
 from __future__ import annotations
 
 import json
-import logging
 from collections.abc import Mapping, Sequence
 from itertools import chain
 from pathlib import Path
@@ -29,7 +28,6 @@ from safetensors.numpy import save
 from torch import Tensor, nn
 
 from fedscale.config import ConfigError, RunConfig
-from fedscale.config.subsets import message_writer
 from fedscale.core.containers.slicing import batch_slices
 from fedscale.core.lazy import with_float32_default
 from fedscale.core.payload import Payload
@@ -41,6 +39,7 @@ from fedscale.models.language.component import Language
 from fedscale.models.language.export import adapter_files
 from fedscale.models.learner import Learner
 from fedscale.models.saved_weights import FROZEN_SOURCE
+from fedscale.saved import private_file
 from fedscale.saved.final_models import can_read_alone, model_reader
 from fedscale.saved.model_file import inference_config, read_model_file
 from fedscale.saved.rebuilding import LoadedClient, client_number, rebuild_client
@@ -54,19 +53,21 @@ if TYPE_CHECKING:
 
 BATCH = 256
 """Batch size for inference."""
-_NOT_PRIVATE = (
-    "the privacy guarantee does not cover this file, which holds the seed of the noise, the data's "
-    "hash and exact statistics such as column means; do not release it as private"
-)
 
 
-def save_model(run: Run, path: str | Path) -> None:
+def save_model(run: Run, path: str | Path, *, public_statistics: bool = False) -> None:
     """Save all clients' final models to the safetensors file `path`; equal ones are stored once.
 
-    The file has the run's seed and statistics of its data, so no privacy guarantee covers it.
+    The file of a private run on your own data has no values, statistics or hashes of the samples.
+
+    Args:
+        run: the result of `fedscale.run` or `load_run`.
+        path: the file to write.
+        public_statistics: declares that what such a run's model has learned without noise, such as
+            categories and means, is public and may be saved.
 
     Raises:
-        ConfigError: the file cannot be written.
+        ConfigError: the file cannot be written, or would reveal statistics of private samples.
 
     Examples:
         >>> import fedscale as fs
@@ -79,14 +80,14 @@ def save_model(run: Run, path: str | Path) -> None:
         'linear'
     """
     tensors, metadata = pack_models(run)
+    if private_file.is_needed(run.config):
+        has_one_model = not tensors["clients"].any()
+        metadata = private_file.metadata(run, path, has_one_model, public_statistics)
     file = Path(path).expanduser().absolute()
     try:
         files.write_bytes(file.parent, file.name, save(tensors, metadata))
     except files.StoreError as error:
         raise ConfigError(f"save-model={path}: {error}") from None
-    if run.config.privacy is not None:
-        write = message_writer(default=logging.getLogger(__name__).warning)
-        write(f"warning: save-model={path}: {_NOT_PRIVATE}")
 
 
 def check_path(path: str) -> None:
@@ -220,6 +221,7 @@ def export_adapter(source: Run | str | Path, folder: str | Path, client: int | s
             "warm_start: these adapters belong to the saved run's fine-tuned model, and PEFT would "
             "apply them to the pretrained one; use fedscale.load_model"
         )
+    private_file.check_export(config)
     _write_adapter(adapter_files(config, loaded.learner, loaded.payload), folder)
 
 

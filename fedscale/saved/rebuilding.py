@@ -23,6 +23,9 @@ from fedscale.models.learner import Learner
 from fedscale.saved.migrations.frozen_tensors import thaw
 from fedscale.saved.stand_in import worker_without_data
 
+ANY_NAME = "any_client_name"
+"""The entry of an input format that replaces secret client names if all clients have one model."""
+
 
 class LoadedClient(NamedTuple):
     """One client's final model."""
@@ -39,6 +42,8 @@ def client_number(client: int | str, input_format: Mapping[str, Any]) -> int:
     """Return the ID of a client that is given by its ID or, as a string, by its name."""
     if not isinstance(client, str):
         return client
+    if input_format.get(ANY_NAME):
+        return 0
     if "client_names" not in input_format:
         raise ConfigError(
             f"client={client!r}: this run saved no names, which needs a natural partition of at "

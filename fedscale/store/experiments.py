@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from fedscale.core.keys import NOISE_SOURCE_KEYS
+
 _EXPERIMENT_SLOTS = (
     "task",
     "data",
@@ -25,6 +27,8 @@ def defines_experiment(key: str) -> bool:
     """
     # `data.eval_size` limits only the intermediate evaluations; the final one uses all samples.
     if key == "data.eval_size":
+        return False
+    if key in NOISE_SOURCE_KEYS:
         return False
     slot, _, name = key.rpartition(".")
     return (slot or name) in _EXPERIMENT_SLOTS or key in _EXPERIMENT_SETTINGS

@@ -23,9 +23,9 @@ from itertools import islice, product
 from typing import Any
 
 from fedscale.config import BASES, LAYOUT_KEYS, ConfigError, RunConfig
-from fedscale.core.credentials import without_credentials
+from fedscale.core.credentials import is_secret, public_value, without_credentials
 from fedscale.core.folds import FOLD
-from fedscale.core.keys import OPTIONAL_SLOTS, RUNS
+from fedscale.core.keys import NOISE_SOURCE_KEYS, OPTIONAL_SLOTS, RUNS
 from fedscale.core.part import Part
 from fedscale.store.parquet.schemas import check_names
 from fedscale.sweep.planning import foreign_axes
@@ -102,7 +102,13 @@ class Axis:
                 f"seed={self.text(search)}: the seed cannot be an axis of the grid; use --seeds "
                 "0,1,2 to repeat every configuration with several seeds"
             )
-        if key in LAYOUT_KEYS:  # Settings such as `workers` only say how a run is executed.
+        if any(is_secret(key, value) and not value.isdecimal() for value in self.values):
+            raise ConfigError(
+                f"{key}: this name marks a secret, which is not stored, so it cannot be swept; "
+                "give one value, or rename the setting"
+            )
+        # Settings such as `workers` only say how a run is executed.
+        if key in (*LAYOUT_KEYS, *NOISE_SOURCE_KEYS):
             raise ConfigError(
                 f"{key}={self.text(search)}: this setting does not affect results, so it cannot be "
                 "swept; give one value"
@@ -263,7 +269,7 @@ def label(value: Any) -> Any:
         return type(value).__name__ if is_unfit else without_credentials(text)
     # `model_fields_set` has the names of the settings that were given explicitly.
     settings = ", ".join(
-        f"{name}={without_credentials(getattr(value, name))}"
+        f"{name}={public_value(name, getattr(value, name))}"
         for name in sorted(value.model_fields_set)
     )
     return f"{value.display_name}({settings})" if settings else value.display_name

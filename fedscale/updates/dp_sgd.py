@@ -14,6 +14,7 @@ from pydantic import Field
 
 from fedscale.core.part import Positive, RunSettings, Step
 from fedscale.local.poisson import PoissonSampling
+from fedscale.regimes.base import cohort_size
 from fedscale.updates import accounting, dp_sgd_checks
 from fedscale.updates.privacy import Privacy, count_releases
 from fedscale.updates.training_rounds import rounds_per_client
@@ -30,9 +31,9 @@ class DPSGDPrivacy(Privacy):
     """Largest L2 norm of one sample's gradient."""
     delta: Annotated[float, Field(ge=accounting.MIN_DELTA, lt=1)] = 1e-5
     """The δ of the (ε, δ) guarantee. Choose it well below 1 / samples of the largest client."""
-    calibration: Literal["all_rounds", "sampled_rounds"] = "all_rounds"
-    """The rounds over which a client's noise spends `epsilon`: all, or only those in which the
-    client is sampled. With client sampling, `sampled_rounds` needs less noise for the same ε."""
+    calibration: Literal["all_rounds", "sampled_rounds"] = "sampled_rounds"
+    """The rounds over which a client's noise spends `epsilon`: those in which it is sampled, or
+    all, which leaves a part of the budget unspent. Without client sampling, they are the same."""
 
     def is_central(self, run: RunSettings) -> bool:
         """Return False, because every client adds its own noise."""
@@ -81,20 +82,14 @@ class DPSGDPrivacy(Privacy):
         # A client that is never sampled gets a multiplier too, so that no step can lack noise.
         return rounds_per_client(run)[np.asarray(ids)].clip(min=1)
 
-    def _warnings(self, run: RunSettings, dataset: Any) -> list[str]:
-        """Warn if client sampling keeps every client from spending its budget."""
-        texts = super()._warnings(run, dataset)
-        if not self.epsilon or self.calibration != "all_rounds":
-            return texts
-        all_rounds = count_releases(run, run.regime.total(run))
-        most_rounds = rounds_per_client(run).max()
-        if most_rounds < all_rounds:
-            texts.append(
-                f"privacy.epsilon={self.epsilon:g} is not spent, because the noise allows for "
-                f"{all_rounds:,} rounds and no client trains in more than {most_rounds:,}; set "
-                "privacy.calibration=sampled_rounds to add less noise"
-            )
-        return texts
+    def _for_run(self, run: RunSettings) -> Privacy:
+        """Choose the default calibration too. A run in which it has no effect keeps its ID."""
+        privacy = super()._for_run(run)
+        if "calibration" in self.model_fields_set:
+            return privacy
+        samples_clients = cohort_size(run) < run.data.clients
+        calibration = "sampled_rounds" if self.epsilon and samples_clients else "all_rounds"
+        return privacy._with_derived(calibration=calibration)
 
     def _require_guarantee(self, run: RunSettings) -> None:
         dp_sgd_checks.check_components(self, run)
@@ -106,14 +101,9 @@ class DPSGDPrivacy(Privacy):
         dp_sgd_checks.check_message(self, sent)
 
     def _on_send(self, outgoing: Outgoing) -> None:
-        """Leave the updates as they are, but warn if the guarantee is missing or weak."""
+        """Leave the updates as they are, but warn if the guarantee is weak."""
         largest = outgoing.clients.max_samples
-        if not (self.noise or self.epsilon):
-            outgoing.warnings.add(
-                "gradients are clipped but get no noise, so there is no privacy guarantee; set "
-                "privacy.epsilon or privacy.noise"
-            )
-        elif self.delta * largest >= 1:
+        if self._may_add_noise and self.delta * largest >= 1:
             outgoing.warnings.add(
                 f"privacy.delta={self.delta:g} is a weak guarantee for a client with {largest:,} "
                 f"samples; set it well below {1 / largest:.1g}"

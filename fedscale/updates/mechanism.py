@@ -7,12 +7,14 @@ updates or feature statistics one at a time.
 from __future__ import annotations
 
 import math
+from contextlib import nullcontext
+from typing import Any
 
 import numpy as np
 
 from fedscale.core.feature_checks import custom_hooks
 from fedscale.core.lazy import torch
-from fedscale.updates.transform import Outgoing, UpdateTransform
+from fedscale.updates.transform import Hooks, Outgoing, UpdateTransform
 
 ROUNDING = 1 + 1e-6
 """The factor by which float32 rounding can make a clipped update exceed its bound."""
@@ -74,7 +76,19 @@ class Mechanism:
         if client not in self.rngs:
             return update
         rng = self.rngs[client]
-        return update + self.noise_std * self.privacy._call(hooks, "sample_noise", update, rng)
+        return update + self.noise_std * draw_noise(self.privacy, hooks, update, rng)
+
+
+def draw_noise(
+    privacy: Any, hooks: Hooks, like: torch.Tensor, rng: np.random.Generator
+) -> torch.Tensor:
+    """Call a mechanism's `sample_noise`, with secret global generators if the run has a key."""
+    from fedscale.models.seeding import fill_generators  # It imports PyTorch.
+
+    may_use_global_generators = privacy.sha256 and custom_hooks(privacy, "sample_noise")
+    with fill_generators(rng) if may_use_global_generators else nullcontext():
+        noise: torch.Tensor = privacy._call(hooks, "sample_noise", like, rng)
+    return noise
 
 
 def l2_norm(update: torch.Tensor) -> torch.Tensor:

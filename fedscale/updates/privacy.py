@@ -19,12 +19,14 @@ from typing import Annotated, Any, ClassVar, Literal, cast
 import numpy as np
 from pydantic import Field
 
+from fedscale.core import privacy_key
 from fedscale.core.feature_checks import custom_hooks
 from fedscale.core.lazy import torch
-from fedscale.core.part import Near, NotNegative, Positive, RunSettings, Step
+from fedscale.core.part import ConfigError, Near, NotNegative, Positive, RunSettings, Step
 from fedscale.core.payload import Payload
 from fedscale.core.steps.mixing import SparseVector
 from fedscale.core.vectors import flatten, unflatten
+from fedscale.data import stored_runs
 from fedscale.regimes.base import Regime, cohort_size
 from fedscale.regimes.server import Server
 from fedscale.updates import accounting
@@ -35,7 +37,8 @@ from fedscale.updates.guarantee import (
     require_public_schedule,
 )
 from fedscale.updates.leaks import require_fixed_personalized_layers, require_protected_message
-from fedscale.updates.mechanism import Mechanism, clip_to_norm, l2_norm
+from fedscale.updates.mechanism import Mechanism, clip_to_norm, draw_noise, l2_norm
+from fedscale.updates.public_datasets import is_public
 from fedscale.updates.transform import Hooks, Outgoing, UpdateTransform, parameters, statistics
 
 # These are the texts of warnings.
@@ -64,6 +67,7 @@ class Privacy(UpdateTransform):
 
     slot: ClassVar[str] = "privacy"  # the prefix of the settings, as in `privacy.clip`
     columns: ClassVar[tuple[str, ...]] = ("privacy_epsilon",)  # the columns added to the results
+    derived: ClassVar[tuple[str, ...]] = ("sha256",)
     _supports_gpu: ClassVar[bool] = True
     _is_sample_level: ClassVar[bool] = False
     """Whether local training uses DP-SGD, which protects single samples instead of clients."""
@@ -85,6 +89,11 @@ class Privacy(UpdateTransform):
     """The δ of the (ε, δ) guarantee. Choose it well below 1 / clients."""
     mode: Literal["auto", "local"] = "auto"
     """Who adds the noise. `auto`: the server if there is one. `local`: every client."""
+    randomness: Literal["auto", "key", "seed"] = "auto"
+    """What determines the noise and the secret sampling: your privacy `key`, or the run's `seed`,
+    with which anyone can reproduce them. `auto` is `seed` only on built-in datasets."""
+    sha256: Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")] = ""
+    """Hash of the privacy key if the run uses it, computed automatically."""
 
     def clip_update(self, update: torch.Tensor, bound: float) -> torch.Tensor:
         """Scale one client's flattened update down so that its L2 norm is at most `bound`."""
@@ -93,7 +102,8 @@ class Privacy(UpdateTransform):
     def sample_noise(self, like: torch.Tensor, rng: np.random.Generator) -> torch.Tensor:
         """Return standard Gaussian noise for the flattened update `like`.
 
-        The caller scales the noise by the noise multiplier times the clipping norm.
+        The caller scales the noise by the noise multiplier times the clipping norm. Draw it from
+        `rng` or a global generator, because a generator with a short seed could be guessed.
         """
         return torch.from_numpy(rng.standard_normal(len(like), np.float32))
 
@@ -192,6 +202,43 @@ class Privacy(UpdateTransform):
         """Return the noise multiplier of updates, which adaptive clipping increases."""
         return self.multiplier(run)
 
+    @property
+    def _may_add_noise(self) -> bool:
+        """Whether the settings ask for noise, or a subclass chooses the amount itself."""
+        return bool(self.noise or self.epsilon or custom_hooks(self, "multiplier", "spent"))
+
+    @property
+    def _is_noise_stated(self) -> bool:
+        """Whether the user has set a budget, or a noise multiplier, which may be 0."""
+        return bool(self.epsilon) or "noise" in self.model_fields_set
+
+    def _protects_own_data(self, run: RunSettings) -> bool:
+        """Return whether the run's samples are secret, unlike those of a built-in dataset."""
+        if not self._may_add_noise:
+            return False
+        return bool(self.sha256) or self.randomness == "key" or not is_public(run.data)
+
+    def _for_run(self, run: RunSettings) -> Privacy:
+        """Return the mechanism with the settings that follow from the rest of the run."""
+        without_key = self._with_derived(sha256="")
+        if self.randomness == "seed":
+            return without_key
+        if stored_runs.is_restoring.get():  # A stored run keeps the noise that it had.
+            was_seeded = not self.sha256 and self._protects_own_data(run)
+            return self.model_copy(update={"randomness": "seed"}) if was_seeded else self
+        if not without_key._protects_own_data(run):
+            return without_key
+        sha256 = self.sha256 or privacy_key.fingerprint(privacy_key.load())
+        return self._with_derived(sha256=sha256)
+
+    def _with_derived(self, **settings: str) -> Privacy:
+        """Return the mechanism with these values, which do not count as set by the user."""
+        if settings.items() <= vars(self).items():
+            return self
+        copied = self.model_copy()
+        vars(copied).update(settings)
+        return copied
+
     # The following methods check that the guarantee holds for a run.
 
     def _check_run(self, run: RunSettings) -> None:
@@ -233,11 +280,24 @@ class Privacy(UpdateTransform):
 
     def _warnings(self, run: RunSettings, dataset: Any) -> list[str]:
         """Return the warnings to show once the dataset is loaded, before round 1."""
+        self._require_noise(run)
         # This raises an error if a custom protocol reads the clients' data to plan its rounds.
         require_public_schedule(run, dataset.num_classes)
         # `as_setting` names this component in messages, as in "privacy.name=gaussian".
         text = f"privacy_epsilon comes from the spent() of {self.as_setting} and is not verified"
         return [text] if custom_hooks(self, "spent") else []
+
+    def _require_noise(self, run: RunSettings) -> None:
+        """Raise a ConfigError if the run adds no noise, unless the user has asked for that.
+
+        A configuration without noise is valid, because a sweep or `replace` may add the budget.
+        """
+        if self._is_noise_stated or self.multiplier(run):
+            return
+        raise ConfigError(
+            f"{self.as_setting}: the run would add no noise, and so have no privacy guarantee; set "
+            "privacy.epsilon or privacy.noise above 0, or privacy.noise=0 to clip without noise"
+        )
 
     def _check_message(self, run: RunSettings, sent: Sequence[str]) -> None:
         """Raise a ConfigError if a tensor named in `sent` would bypass clipping and noise."""
@@ -266,11 +326,6 @@ class Privacy(UpdateTransform):
         run: Any = clients.run
         self._check_message(run, outgoing.sent)
         require_fixed_personalized_layers(self, outgoing)
-        if not self.multiplier(run):
-            outgoing.warnings.add(
-                "updates are clipped but get no noise, so there is no privacy guarantee; set "
-                "privacy.epsilon or privacy.noise"
-            )
         step = clients.step  # the plan of this round
         # Each client that adds noise itself gets a random generator. In central DP, none does.
         noisy_clients = [] if self.is_central(run) else clients.ids
@@ -414,7 +469,7 @@ class Privacy(UpdateTransform):
             # `unflatten` reverses that. All rows get the same vector of noise.
             num_sampled = len(step.cohort.ids)
             total = (flatten(merged, names) - origin) * num_sampled
-            noise = self._call(hooks, "sample_noise", total[0], rng)
+            noise = draw_noise(self, hooks, total[0], rng)
             total += noise_std * noise
             return unflatten(origin + total / num_expected, merged, names)
 

@@ -7,7 +7,7 @@ from fedscale.cli.main import cli
 from fedscale.sweep.options import run_command
 from tests.support import tabular
 
-NO_GUARANTEE = "no privacy guarantee"
+TOO_MUCH_NOISE = "larger than all its updates together"
 
 
 class Warns(fs.Algorithm):
@@ -28,14 +28,14 @@ def test_every_run_logs_each_warning_once(caplog):
         assert caplog.text.count("early") == caplog.text.count("100% late") == runs
 
 
-def test_a_missing_privacy_guarantee_is_logged_before_the_run_ends(caplog):
+def test_too_much_privacy_noise_is_logged_before_the_run_ends(caplog):
     with pytest.raises(Exception, match="a late failure"):
-        fs.run(tabular.config(Fails, **{"privacy.name": "gaussian", "privacy.noise": 0}))
-    assert caplog.text.count(NO_GUARANTEE) == 1
+        fs.run(tabular.config(Fails, **{"privacy.name": "gaussian", "privacy.noise": 9}))
+    assert caplog.text.count(TOO_MUCH_NOISE) == 1
 
 
 def test_the_command_prints_a_warning_instead_of_logging_it(caplog, capsys):
     small = "data.name=synthetic backbone.name=linear data.clients=4 rounds=1 local.steps=1"
-    assert not run_command(cli, f"run fedavg {small} privacy.name=gaussian privacy.noise=0".split())
-    assert capsys.readouterr().out.count(NO_GUARANTEE) == 1
-    assert NO_GUARANTEE not in caplog.text
+    assert not run_command(cli, f"run fedavg {small} privacy.noise=9".split())
+    assert capsys.readouterr().out.count(TOO_MUCH_NOISE) == 1
+    assert TOO_MUCH_NOISE not in caplog.text

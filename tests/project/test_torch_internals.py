@@ -94,7 +94,7 @@ def prompted(**keys):
     return tiny_run.config("dpsgd_pt", **keys)
 
 
-PRIVATE = {"privacy.name": "dp_sgd", "privacy.clip": 0.5}
+PRIVATE = {"privacy.name": "dp_sgd", "privacy.noise": 0, "privacy.clip": 0.5}
 MOMENTUM = {"optimizer.momentum": 0.9, "optimizer.weight_decay": 0.01}
 LIVE_NODES = {"graph.name": "complete", "regime.mix_after": "batch"}
 EVA = {"backbone.name": "timm:eva02_tiny_patch14_224", "backbone.image_size": 28}

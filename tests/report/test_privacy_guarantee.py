@@ -41,7 +41,7 @@ def test_runs_without_privacy_get_no_phrase():
 
 
 @pytest.mark.slow
-def test_exports_state_the_guarantee_and_mark_unspent_budgets(tmp_path):
+def test_exports_state_the_guarantee(tmp_path):
     for method, share in ("fedavg", 0.25), ("dpsgd", 1):
         keys = DP | {"regime.participation": share, "privacy.clip": 0.3, "rounds": 8}
         finish(tabular.start(tabular.config(method, **keys), tmp_path))
@@ -51,8 +51,5 @@ def test_exports_state_the_guarantee_and_mark_unspent_budgets(tmp_path):
     assert r"$\delta$ = 0.00125" in table.to_latex()
     table.save("table")
     assert guarantee in (tmp_path / "paper/table.csv").read_text(encoding="utf-8")
-
-    assert "privacy.calibration=sampled_rounds" in table.to_markdown()
-    runs = fs.load(tmp_path / "tiny", "runs")
-    marked = notes_guarantee.unspent_budgets(fs.load(tmp_path / "tiny"), runs)
-    assert list(marked) == runs.loc[runs["method"] == "fedavg", "run_id"].tolist()
+    spent = fs.load(tmp_path / "tiny", "final")["privacy_epsilon"]
+    assert len(spent) == 2 and spent.between(3.74, 3.75).all()

@@ -32,7 +32,10 @@ def config(method="fedavg", clients=12, per_client=10, **overrides):
     }
     if "backbone" not in overrides:
         keys["backbone.name"] = "linear"
-    return fs.preset(method, "offline", keys | overrides)
+    run = fs.preset(method, "offline", keys | overrides)
+    if run.privacy and "privacy.randomness" not in overrides:
+        return run.replace({"privacy.randomness": "seed"})  # Runs with equal noise can be compared.
+    return run
 
 
 def start(run, root="", resume=False, device="cpu"):

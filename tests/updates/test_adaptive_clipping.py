@@ -41,7 +41,7 @@ def opacus(size, noise=0.0, count_noise=1e-9, clip=0.1):
 
 
 def test_clip_norms_and_models_match_opacus():
-    keys = {"privacy.quantile": 0.3, "privacy.clip_lr": 0.5, "rounds": 12}
+    keys = {"privacy.quantile": 0.3, "privacy.clip_lr": 0.5, "privacy.noise": 0, "rounds": 12}
     run = start(local=Shift(), **ADAPTIVE | keys)
     before, (model, optimizer), clips = models(run)[0], opacus(21), []
     for _ in range(12):

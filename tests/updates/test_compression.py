@@ -120,7 +120,7 @@ def test_clients_download_a_closed_form_head_instead_of_the_statistics():
 
 
 def test_only_clients_that_trained_have_a_residual():
-    keys = {"regime__clients_per_round": 5, "privacy__clip": 1, "attack__name": "sign_flip"}
+    keys = {"regime__clients_per_round": 5, "privacy__noise": 0, "attack__name": "sign_flip"}
     run = train(clients=5000, per_client=1, compression=TopK(), **keys)
     assert (
         0 < len(run.pool.workers[0].state.stateful_clients()) <= sum(column(run, "active_clients"))

@@ -68,7 +68,9 @@ def test_each_client_is_charged_for_the_steps_that_it_took(keys, monkeypatch):
     largest = [max(spent(row, round) for row in clients) for round in column(run, "round")]
     assert budgets == pytest.approx(largest, 1e-6)
     assert budgets == sorted(budgets)
-    assert "privacy.noise" in keys or budgets[-1] <= 4
+    if "privacy.noise" not in keys:  # Every client that has trained spends the whole budget.
+        final = [row["privacy_epsilon"] for row in clients if row["round"] == clients[-1]["round"]]
+        assert all(3.995 < value <= 4 for value in final if value)
 
 
 @pytest.mark.slow_except("1.5-0.04-2250")

@@ -83,7 +83,8 @@ class FrozenBody(fs.Algorithm):
 
 
 def test_frozen_parameters_do_not_count_towards_the_clip_norm(monkeypatch):
-    keys = {"privacy.name": "dp_sgd", "privacy.clip": 0.01, "local.lr": 1, "local.epochs": 1}
+    keys = {"privacy.name": "dp_sgd", "privacy.noise": 0, "privacy.clip": 0.01}
+    keys |= {"local.lr": 1, "local.epochs": 1}
     keys |= {"clients": 1, "rounds": 1, "algorithm": FrozenBody()}
     monkeypatch.setattr(poisson, "_draw_batches", lambda rows, *_: [rows[:1]])
     run = tabular.start(tabular.config(**keys))

@@ -14,7 +14,13 @@ from fedscale.models.dp_sgd.vmap_clipping import VmapClipping
 from tests.support import tabular, tiny_run
 from tests.support.dp_sgd import assert_round_equals, sample_loop
 
-DP = {"privacy.name": "dp_sgd", "privacy.clip": 0.5, "regime.participation": 1, "rounds": 1}
+DP = {
+    "privacy.name": "dp_sgd",
+    "privacy.noise": 0,
+    "privacy.clip": 0.5,
+    "regime.participation": 1,
+    "rounds": 1,
+}
 
 
 def config(backbone, **keys):

@@ -45,19 +45,20 @@ class SameClipping(fs.Privacy):
 
 @pytest.mark.parametrize("mode", ["auto", "local"])
 def test_the_bound_holds_after_a_custom_clip_update(mode):
-    moved = change(privacy=EachValue(clip=1e-3, mode=mode), clients=1)
+    moved = change(privacy=EachValue(clip=1e-3, noise=0, mode=mode), clients=1)
     assert np.linalg.norm(moved[0]) == pytest.approx(1e-3, rel=1e-3)
 
 
 @pytest.mark.slow_except("nan")
 @pytest.mark.parametrize("value", ["nan", "inf"])
 def test_a_clipped_update_that_is_not_finite_counts_as_zero(value):
-    assert np.abs(change(privacy=NotFinite(value=value))).max() < 1e-7
-    assert "clip_update() returned" in str(train(privacy=NotFinite(value=value)).warnings)
+    assert np.abs(change(privacy=NotFinite(value=value, noise=0))).max() < 1e-7
+    assert "clip_update() returned" in str(train(privacy=NotFinite(value=value, noise=0)).warnings)
 
 
 def test_a_correct_clip_update_is_left_alone():
-    custom, built_in = change(privacy=SameClipping(clip=0.01)), change(privacy__clip=0.01)
+    custom = change(privacy=SameClipping(clip=0.01, noise=0))
+    built_in = change(privacy__clip=0.01, privacy__noise=0)
     np.testing.assert_array_equal(custom, built_in)
 
 

@@ -5,7 +5,7 @@ run that starts from these weights needs the list for two things:
 
 - If any of the trainings was private, it draws other noise, batches and cohorts than its seed would
   give. Noise that is added twice can be cancelled, and independent draws are what the accountant
-  assumes.
+  assumes. A run that uses the privacy key has noise of its own anyway.
 - Under DP-SGD, its ε includes the earlier DP-SGD runs, unless their samples are known to differ.
 """
 

@@ -1,4 +1,4 @@
-"""State the runs' privacy guarantee in a caption, and mark the runs that spend less than it."""
+"""State the runs' privacy guarantee in a caption."""
 
 from __future__ import annotations
 
@@ -9,20 +9,10 @@ import pandas as pd
 
 from fedscale.report.notes import privacy
 
-_KEYS = ("name", "epsilon", "noise", "delta", "clip", "statistics_clip", "calibration")
-_COLUMNS = (
-    *("run_id", "warnings", "rounds"),
-    *("regime.participation", "regime.clients_per_round"),
-    *(f"privacy.{key}" for key in _KEYS),
-)
+_KEYS = ("name", "epsilon", "noise", "delta", "clip", "statistics_clip")
+_COLUMNS = ("run_id", "warnings", *(f"privacy.{key}" for key in _KEYS))
 _MAX_LISTED = 6
 """More values of a setting than this are stated as a range."""
-_SPENT_SHARE = 0.98
-"""A run that spends this share of its budget is comparable with one that spends all of it."""
-_UNSPENT = (
-    "The sampled clients spent less than the privacy budget ε, so they added more noise than it "
-    "requires; privacy.calibration=sampled_rounds spends all of it."
-)
 
 
 def phrase(runs: pd.DataFrame, rounds: pd.DataFrame | None) -> str:
@@ -49,23 +39,6 @@ def phrase(runs: pd.DataFrame, rounds: pd.DataFrame | None) -> str:
         texts.append("clipping without noise (no privacy guarantee)")
     text = " or ".join(texts)
     return text if len(private) == len(table) else f"{text} in some runs"
-
-
-def unspent_budgets(rounds: pd.DataFrame, runs: pd.DataFrame) -> dict[str, str]:
-    """Return a caveat for each DP-SGD run in which client sampling left part of ε unspent."""
-    if privacy.EPSILON not in rounds:
-        return {}
-    table = _with_spent_budgets(runs, rounds)
-    last_round = table["run_id"].map(rounds.groupby("run_id", observed=True)["round"].max())
-    samples_clients = table["regime.participation"].lt(1) | table["regime.clients_per_round"].gt(0)
-    is_marked = (
-        table["privacy.name"].eq("dp_sgd")
-        & table["privacy.calibration"].ne("sampled_rounds")
-        & samples_clients
-        & last_round.astype(float).ge(table["rounds"])
-        & table["spent"].lt(_SPENT_SHARE * table["privacy.epsilon"])
-    )
-    return dict.fromkeys(table.loc[is_marked, "run_id"], _UNSPENT)
 
 
 def _with_spent_budgets(runs: pd.DataFrame, rounds: pd.DataFrame | None) -> pd.DataFrame:

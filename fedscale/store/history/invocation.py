@@ -10,7 +10,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from fedscale.core.credentials import HIDDEN, SECRET_NAME, without_credentials
+from fedscale.core.credentials import HIDDEN, SECRET_NAME, public_value, without_credentials
 
 _SECRET = rf"(?:{SECRET_NAME}|[-_.?&]key(?:_id)?)"
 """A command line identifies no run, so every kind of key can be hidden in it."""
@@ -49,9 +49,11 @@ def _without_credentials(arguments: Sequence[str]) -> list[str]:
         is_secret = re.fullmatch(rf"-[\w.-]*{_SECRET}", previous, re.IGNORECASE)
         word = without_credentials(argument)
         value = "[^&]*" if "://" in word else ".*"  # Further parameters of a URI are kept.
-        # A setting, such as `backbone.cls_token`, is part of the stored configuration anyway.
-        is_setting = re.match(r"\w+\.\w+=", word) and "://" not in word
-        if not is_setting:
+        key, _, setting = argument.partition("=")
+        is_setting = re.fullmatch(r"\w+\.\w+", key)
+        if is_setting and public_value(key, setting) == HIDDEN:
+            word = f"{key}={HIDDEN}"
+        elif not is_setting or "://" in word:  # Other settings are in the configuration anyway.
             word = re.sub(rf"(?i)({_SECRET})={value}", rf"\1={HIDDEN}", word)
         cleaned.append(HIDDEN if is_secret else word)
     return cleaned

@@ -10,7 +10,7 @@ from enum import Enum, auto
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from fedscale.core.keys import LAYOUT_KEYS, fill_added_settings, selector_key
+from fedscale.core.keys import LAYOUT_KEYS, NOISE_SOURCE_KEYS, fill_added_settings, selector_key
 from fedscale.core.nested import leaves
 from fedscale.store.history import revisions
 from fedscale.store.history.inputs import LOCATION_KEYS, VALIDATION_FILES
@@ -27,7 +27,7 @@ PREFERRED = "_code.json"
 
 It mixes entries such as '{"merge": "3f2a"}' with entries such as "eval_every=5 eval_size=1000".
 """
-REPETITION_KEYS = ("seed", "eval_every", *LAYOUT_KEYS)
+REPETITION_KEYS = ("seed", "eval_every", *LAYOUT_KEYS, *NOISE_SOURCE_KEYS)
 """Keys that may differ between repetitions of the same configuration."""
 _Versions = tuple[Version, ...]
 
@@ -92,13 +92,16 @@ def split_config(config: dict[str, Any]) -> tuple[dict[str, Any], dict[str, str]
         elif key not in REPETITION_KEYS:
             settings[key] = value
     settings.get("data", {}).pop("eval_size", None)
+    for key in NOISE_SOURCE_KEYS:
+        settings.get("privacy", {}).pop(key.removeprefix("privacy."), None)
     return settings, code
 
 
 def may_have_versions(runs: pd.DataFrame) -> bool:
-    """Return whether runs with equal settings may differ in their code or their data split."""
-    splits_vary = (runs.filter(["data.split_sha256"]).nunique(dropna=False) > 1).any()
-    return bool(splits_vary) or any(name.endswith(".code") for name in runs.columns)
+    """Return whether runs with equal settings may differ in their code, data split or key."""
+    hashes = runs.filter(["data.split_sha256", "privacy.sha256"])
+    hashes_vary = (hashes.nunique(dropna=False) > 1).any()
+    return bool(hashes_vary) or any(name.endswith(".code") for name in runs.columns)
 
 
 def evaluation_varies(rows: pd.DataFrame) -> bool:

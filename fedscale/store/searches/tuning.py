@@ -17,7 +17,7 @@ from fedscale.store.io import files
 from fedscale.store.searches.baseline_check import BaselineCheck
 
 NAME = "_tuning.json"
-_IGNORED_KEYS = {"seed", "eval_every", "data.eval_size", "data.split_sha256"}
+_IGNORED_KEYS = {"seed", "eval_every", "data.eval_size", "data.split_sha256", "privacy.sha256"}
 
 
 class DamagedSelectionsError(files.StoreError):

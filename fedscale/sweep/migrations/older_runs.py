@@ -48,6 +48,14 @@ CHANGED_DEFAULTS: tuple[tuple[str, Any, Any, tuple[str, ...]], ...] = (
     ("local.prompt_lr", 0.02, 0.001, ("fedopal", "fedopal_restat", "fedopal_gossip")),
     ("merge.loops", 5, 50, ("pfpt", "pfpt_dec")),
     ("data.scale", "none", "standard", ()),
+    ("algorithm.own_best_round", False, True, ()),
+    ("algorithm.refit_before_eval", False, True, ()),
+    ("algorithm.restart_lr", False, True, ()),
+    ("early_stopping.tie_break", "earliest", "loss", ()),
+    ("local.drop_tiny_batch", False, True, ()),
+    ("merge.tau", 0.1, 0.0, ()),
+    ("prompts.start", "noise", "patches", ("fedopal", "fedopal_restat", "fedopal_gossip")),
+    ("privacy.calibration", "all_rounds", "sampled_rounds", ()),
 )
 """Key, old default, current default, and the affected methods (empty for all methods)."""
 

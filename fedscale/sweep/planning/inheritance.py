@@ -18,6 +18,7 @@ from fedscale.config import BASES
 from fedscale.config.custom_methods import custom_method
 from fedscale.config.recorded import is_sklearn_metric
 from fedscale.config.settings import choices
+from fedscale.core.credentials import is_placeholder
 from fedscale.core.keys import LAYOUT_KEYS, OPTIONAL_SLOTS, selector_key
 from fedscale.core.part import Part
 from fedscale.store.history.versions import is_code_hash
@@ -58,7 +59,7 @@ def differences(
 
     inherited = {}
     for key, value in winner_settings.items():
-        if key in _NOT_INHERITED or key.endswith(_COMPUTED):
+        if key in _NOT_INHERITED or key.endswith(_COMPUTED) or is_placeholder(key, value):
             continue
         differs = value != preset_settings.get(key)
         is_tuned = key in tuned_keys

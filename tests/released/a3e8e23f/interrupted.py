@@ -16,7 +16,8 @@ RUNS = {
 }
 SWEEP = fs.Sweep("fedavg", name="interrupted", cases={"plain": SAMPLED}, references=RUNS, seeds=1)
 
+BUDGET = {"privacy.name": "dp_sgd", "privacy.epsilon": 4, "privacy.calibration": "all_rounds"}
 UNSTORED = {
-    "privacy budget": ("fedavg", SAMPLED | {"privacy.name": "dp_sgd", "privacy.epsilon": 4}),
+    "privacy budget": ("fedavg", SAMPLED | BUDGET),
 }
 """Runs of which only the IDs and results are recorded."""

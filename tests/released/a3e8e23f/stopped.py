@@ -6,7 +6,7 @@ SMALL = (
 )
 FOLDS = (
     f"sweep fedavg {SMALL} data.folds=2 data.fold=0,1 privacy.name=dp_sgd privacy.noise=1 "
-    "metric.name=sklearn.metrics:roc_auc_score --seeds 0 --name main"
+    "privacy.randomness=seed metric.name=sklearn.metrics:roc_auc_score --seeds 0 --name main"
 )
 COMMANDS = {"private-folds": (FOLDS, 3)}
 """Results folder → the command, and its evaluations before Ctrl-C."""

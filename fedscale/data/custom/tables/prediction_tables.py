@@ -272,4 +272,10 @@ def _encode_numbers_or_dates(
             f"column {name} must contain {expected}, as it did in training, "
             f"but it has {join_first(first_values)}; correct that column in the data to predict on"
         )
-    return encoder.encode(column)
+    features = encoder.encode(column)
+    if np.isnan(features).any():  # The model file of a private run has no means to fill in.
+        raise BadDataError(
+            f"column {name} has missing values, and this private model has no mean to replace "
+            "them; fill them in, or save the model with public_statistics=True"
+        )
+    return features
