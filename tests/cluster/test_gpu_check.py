@@ -70,3 +70,13 @@ def test_without_a_gpu_one_line_says_so(monkeypatch, tmp_path, capsys):
     assert run_command(main.cli, ["doctor", "--gpu"]) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert "no usable GPU" in line and not [*tmp_path.iterdir()]
+
+
+def test_an_exclusive_gpu_is_checked_with_one_worker(doctor, monkeypatch):
+    monkeypatch.setattr(gpu_check, "SHARED", {"float32": "server"})
+    monkeypatch.setattr(gpu_check, "_on_worker", lambda *_: ("skipped", True))
+    monkeypatch.setattr(gpu_check, "_compare_with_cpu", lambda *args: (str(args[-1]), True))
+    monkeypatch.setattr("fedscale.core.machine.has_exclusive_gpu", lambda: True)
+    monkeypatch.setenv("RAY_ADDRESS", "local")
+    _, report = doctor("server")
+    assert "1 × 1 GPU in float32 (fedavg): {'workers': 1, 'gpus_per_worker': 1.0," in report

@@ -100,17 +100,17 @@ def _automatic_share(
 
     The share is `default_share`, unless the model is small and more workers can use each GPU.
     """
-    if has_exclusive_gpu(plan.address):
-        return default_share, "; a GPU in the compute mode EXCLUSIVE_PROCESS is not shared"
     if not _is_small_model(budget):
         advice = "; if several runs fit into a GPU's memory, set gpus_per_worker=0.5 or less"
         return default_share, advice
     workers_per_gpu = _workers_per_gpu(plan, nodes, runs_in_memory)
     # `gpu_share` takes the text of a fraction, and rounds it down to Ray's resolution of 0.0001.
     small_model_share = gpu_share(str(1 / workers_per_gpu))
-    if small_model_share < default_share:
-        return small_model_share, "; the model is small; gpus_per_worker=1 turns sharing off"
-    return default_share, ""
+    if small_model_share >= default_share:
+        return default_share, ""
+    if has_exclusive_gpu(plan.address):
+        return default_share, "; a GPU in the compute mode EXCLUSIVE_PROCESS is not shared"
+    return small_model_share, "; the model is small; gpus_per_worker=1 turns sharing off"
 
 
 def _workers_per_gpu(plan: Plan, nodes: Sequence[capacity.Machine], runs_in_memory: float) -> int:
