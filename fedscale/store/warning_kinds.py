@@ -12,7 +12,6 @@ UNKNOWN_OVERLAP = "unknown_overlap"
 LABEL_LEAK = "label_leak"
 ONE_TEST_CLASS = "one_test_class"
 TARGET_SCALE = "target_scale"
-NARROW_FOLDS = "narrow_folds"
 UNSCORED_SITES = "unscored_sites"
 UNCOVERED_START = "uncovered_start"
 

@@ -21,7 +21,7 @@ from typing import Any
 import numpy as np
 
 from fedscale.data.checks.overlap import DATES, FOLDS, GROUP_HASHES, GROUPS, INPUTS, RELATED
-from fedscale.data.custom import labels
+from fedscale.data.custom import labels, offsets
 from fedscale.data.custom.identities import (
     find_groups,
     group_hashes,
@@ -393,6 +393,13 @@ def convert_samples(
         return Samples(join_images(items))
     if isinstance(train.items, Frame):
         return _convert_table(train, join_tables(splits), training, text)
+    if (offset := offsets.of_arrays(items, training)) is not None:
+        shifted = feature_samples(np.concatenate(items) - offset)
+        check_finite(shifted.items)
+        settings = {"offsets": offset.tolist()}
+        return Samples(
+            shifted.items, (offsets.NOTE,), preprocessing=settings, revision=offsets.REVISION
+        )
     # `read_array` infers from an array's dtype, shape and range whether it holds images, token IDs
     # or features, and converts it. `tokens` says that it is known to hold token IDs.
     return _join_arrays(splits) if test else read_array(train.items, train.tokens)

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from fedscale.data.checks.overlap import split_warnings
-from fedscale.data.custom import labels
+from fedscale.data.custom import labels, offsets
 from fedscale.data.custom.folders.layout import as_settings
 from fedscale.data.custom.images.float_images import UNROUNDED
 from fedscale.data.custom.metadata import DatasetMetadata, UserData
@@ -172,6 +172,7 @@ def _metadata(
     are_images = UNROUNDED in samples.preprocessing
     regresses_on_features = encoded_labels.labels_are == "numbers" and not are_images
     in_scale = _is_in_scale(items, testing, is_regression=regresses_on_features)
+    in_scale = in_scale and not offsets.stored(samples.preprocessing).any()
     preprocessing = {"sample": train.sample, **train.preprocessing, **samples.preprocessing}
     if encoded_labels.labels_are == "numbers" and train.labels.ndim == 2 and train.classes:
         preprocessing["targets"] = train.classes

@@ -12,7 +12,7 @@ from fedscale.data.custom.table import join_first
 from fedscale.data.partition.client_splits import ClientPartition
 from fedscale.data.partition.groups import representatives
 from fedscale.data.partition.partitioning import Partition, count_labels
-from fedscale.store.warning_kinds import NARROW_FOLDS, ONE_TEST_CLASS, tagged
+from fedscale.store.warning_kinds import ONE_TEST_CLASS, tagged
 
 _TOLERATED_MIXING = 0.1
 """The share of a class's samples that may, on average, lie in groups of other classes."""
@@ -26,17 +26,7 @@ def achieved_split_warnings(data: Data, dataset: Dataset, parts: Partition) -> l
     return [
         *_missing_classes(data, dataset, parts),
         *_weakened_skew(data, dataset, parts),
-        *_narrow_folds(data, dataset),
     ]
-
-
-def _narrow_folds(data: Data, dataset: Dataset) -> Iterator[str]:
-    if data.labels_are == "numbers" and dataset._pooled_variance is not None:
-        yield tagged(
-            NARROW_FOLDS,
-            "the targets vary much less within a fold than overall, so the folds' R² is too low; "
-            "use r2_pooled, whose mean over the folds is the R² of all predictions together",
-        )
 
 
 def _missing_classes(data: Data, dataset: Dataset, parts: Partition) -> Iterator[str]:

@@ -29,9 +29,6 @@ _CAVEATS = {
     warning_kinds.TARGET_SCALE: (
         "The warm start's scale does not fit the targets, so scores may be too low."
     ),
-    warning_kinds.NARROW_FOLDS: (
-        "The targets vary little within a fold, so the folds' R² is too low; use r2_pooled."
-    ),
     warning_kinds.UNSCORED_SITES: (
         "A metric has no value for the model's predictions at some sites, so its local means "
         "are missing or too good."

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from rich.filesize import decimal
 
+from fedscale.data.custom import offsets
 from fedscale.data.custom.labels import similar_names
 from fedscale.data.custom.table import (
     TEXT_COLUMNS,
@@ -62,6 +63,7 @@ class ColumnEncoder:
         mean: the training mean, which replaces missing numbers.
         origin: for a date column, the earliest date in days since 1970.
         date_format: how the dates were written, if they were parsed from strings.
+        offset: what is subtracted from numbers that are too large to vary in float32.
     """
 
     name: str
@@ -69,6 +71,7 @@ class ColumnEncoder:
     mean: float = 0.0
     origin: float | None = None
     date_format: str = ""
+    offset: float = 0.0
 
     @staticmethod
     def fit(name: str, column: pa.ChunkedArray, training: np.ndarray) -> ColumnEncoder:
@@ -83,8 +86,9 @@ class ColumnEncoder:
         # Dates count from the earliest one: float32 is too coarse for times since 1970.
         origin = float(np.nanmin(values)) if pa.types.is_temporal(column.type) else None
         known = values[training & ~np.isnan(values)] - (origin or 0.0)
-        mean = float(known.mean()) if len(known) else 0.0
-        return ColumnEncoder(name, None, mean, origin)
+        offset = offsets.of_column(known)
+        mean = float(known.mean()) - offset if len(known) else 0.0
+        return ColumnEncoder(name, None, mean, origin, offset=offset)
 
     def encode(self, column: pa.ChunkedArray) -> np.ndarray:
         """Encode a table column as float32 features (N, d); unseen categories become all zeros."""
@@ -94,7 +98,7 @@ class ColumnEncoder:
         if self.categories is not None:
             codes = pc.index_in(column, pa.array(self.categories, column.type)).to_numpy()
             return (codes[:, None] == np.arange(len(self.categories))).astype(np.float32)
-        values = _to_floats(self.name, column) - (self.origin or 0.0)
+        values = _to_floats(self.name, column) - (self.origin or 0.0) - self.offset
         return np.where(np.isnan(values), self.mean, values).astype(np.float32)[:, None]
 
 
@@ -350,6 +354,9 @@ class Frame:
                 f"no column is usable as a feature: {format_ignored(ignored)}; add a numeric or "
                 "categorical column, or name one in data.keep_columns"
             )
+        if any(encoder.offset for encoder in encoders):
+            revision = offsets.REVISION
+            notes.append(offsets.NOTE)
         if missing_counts:
             notes.append(_missing_values_note(missing_counts))
         if unusable := {name: why for name, why in ignored.items() if name not in self._left_out}:
