@@ -31,7 +31,7 @@ def as_numbers(column: pa.ChunkedArray) -> np.ndarray:
     elif pa.types.is_temporal(column.type):
         column = column.cast(pa.timestamp("us"), safe=False).cast(pa.int64())
     values = column.cast(pa.float64(), safe=False).to_numpy(zero_copy_only=False)
-    return np.where(np.isinf(values), np.nan, values)  # Encoding the column refuses them later.
+    return np.where(np.isinf(values), np.nan, values)
 
 
 def copied_rows(columns: Mapping[str, pa.ChunkedArray], total: int) -> np.ndarray | None:

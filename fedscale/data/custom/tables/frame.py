@@ -195,11 +195,20 @@ class Frame:
         return column
 
     def feature_columns(self) -> dict[str, pa.ChunkedArray]:
-        """Return the typed columns that `features` encodes."""
-        typed = {name: self.typed(name) for name in self.columns.column_names}
-        return {
-            name: column for name, column in typed.items() if not self._why_ignored(name, column)
-        }
+        """Return the typed columns that `features` encodes.
+
+        Raises:
+            BadDataError: a value is infinite.
+        """
+        features = {}
+        for name in self.columns.column_names:
+            column = self.typed(name)
+            if self._why_ignored(name, column):
+                continue
+            if _is_number(column):
+                _check_range(name, column.to_numpy())
+            features[name] = column
+        return features
 
     def _why_ignored(self, name: str, column: pa.ChunkedArray) -> str:
         """Return why a typed column is not a feature, or ""."""
@@ -569,9 +578,13 @@ def _to_floats(name: str, column: pa.ChunkedArray) -> np.ndarray:
         values = column.to_numpy() / 86_400e6  # microseconds per day
     else:
         values = column.cast(pa.float64(), safe=False).to_numpy()
+    _check_range(name, values)
+    return values
+
+
+def _check_range(name: str, values: np.ndarray) -> None:
     if num_infinite := int((np.abs(values) > np.finfo(np.float32).max).sum()):
         raise BadDataError(
             f"column {name}: {num_infinite:,} values are infinite or too large for float32; "
             "correct them or leave those cells empty"
         )
-    return values
