@@ -22,8 +22,10 @@ from typing import Any, NamedTuple, NoReturn
 from fedscale.config import BASES, ConfigError, RunConfig
 from fedscale.config.known_keys import known_keys
 from fedscale.config.matching import matches
+from fedscale.config.secret_settings import secrets_note
 from fedscale.config.similarity import key_similarity
 from fedscale.config.unread_settings import unread_settings
+from fedscale.core.credentials import without_credentials
 from fedscale.core.introspection.classes import subclasses
 from fedscale.core.keys import selector_key
 from fedscale.core.part import Part
@@ -126,7 +128,9 @@ class SettingsCheck:
         for key, ignored in sorted(self._ignored.items()):
             names = dict.fromkeys(_who_ignores(loss.config, key) for loss in ignored)
             notes.append(f"{key} does not apply to {', '.join(names)} and is ignored there")
-        return [*notes, *dict.fromkeys(self._replacement_notes)]
+        if secrets := secrets_note(self._configs):
+            notes.append(secrets)
+        return [*notes, *dict.fromkeys(map(without_credentials, self._replacement_notes))]
 
     # Values that another one replaces
 
