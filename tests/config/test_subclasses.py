@@ -56,10 +56,12 @@ def test_the_documented_variant_equals_the_transport_only_with_its_cost(tmp_path
     settings = dict(word.split("=") for word in command.split())
     costs = settings.pop("merge.cost").split(",")
     variant = configure((("method", "dfrost"), ("rounds", 2))).replace(settings)
-    prompts = {
-        cost: fs.run(variant.replace({"merge.cost": cost})).payload["prompts"] for cost in costs
-    }
-    built_in = fs.run(variant.replace({"merge.name": "ot"})).payload["prompts"]
+    runs = {cost: fs.run(variant.replace({"merge.cost": cost})) for cost in costs}
+    runs["built-in"] = fs.run(variant.replace({"merge.name": "ot"}))
+    prompts = {name: run.payload["prompts"] for name, run in runs.items()}
+    shares = {name: run.rounds["merge_transported"] for name, run in runs.items()}
+    np.testing.assert_allclose(shares["squared"], shares["built-in"], atol=1e-5)
+    built_in = prompts["built-in"]
     np.testing.assert_allclose(prompts["squared"], built_in, atol=1e-6)
     assert np.linalg.norm(prompts["cosine"] - built_in) > 0.05 * np.linalg.norm(built_in)
 
