@@ -18,6 +18,8 @@ _SPLIT_HASH = "data.split_sha256"
 """This setting follows from others, such as early stopping, which tables show in its place."""
 _CALIBRATION = "privacy.calibration"
 """The default of this setting follows from others, such as `regime.participation`."""
+_SUBSET_SIZES = ("data.train_size", "data.test_size")
+"""The defaults of these settings follow from the dataset."""
 
 
 def setting_columns(records: pd.DataFrame) -> list[str]:
@@ -48,6 +50,11 @@ def varying_keys(records: pd.DataFrame) -> list[str]:
         names = [name for name in others if name.startswith(digest.partition(".")[0])]
         if not varies_within(runs, [*group_columns, *names], digest):
             varying = others
+    if "data.name" in varying:
+        by_dataset = [*group_columns, "data.name"]
+        sizes = [name for name in _SUBSET_SIZES if name in varying]
+        implied = [name for name in sizes if not varies_within(runs, by_dataset, name)]
+        varying = [name for name in varying if name not in implied]
     if _CALIBRATION in varying:
         others = [name for name in varying if name != _CALIBRATION]
         if not varies_within(runs, [*group_columns, *others], _CALIBRATION):
