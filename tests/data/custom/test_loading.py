@@ -819,7 +819,7 @@ def test_both_splits_share_one_bit_depth():
         (RNG.integers(0, 2, (40, 8, 8)), "uint8", (8, 8, 3), 255),
         (RNG.random((40, 8, 8, 4)), "float32", (8, 8, 4), 1),  # four modalities
         (
-            np.concatenate([RNG.random((40, 8, 8, 3)), np.ones((40, 8, 8, 1))], 3),
+            np.concatenate([RNG.random((40, 8, 8, 3)).round(2), np.ones((40, 8, 8, 1))], 3),
             "uint8",
             (8, 8, 3),
             255,
