@@ -221,6 +221,7 @@ COMPANIONS = {
 
 SAME_RUN_ID = {
     "warm_start.name=saved": "`warm_start.path` already selects it",
+    "data.exact_labels": "the data's hash tells whether any labels are merged",
     "data.scale=none": "`auto` resolves to `none` for images",
     "task.name=causal_lm": "a causal language model makes this the default task",
 }

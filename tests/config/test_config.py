@@ -211,6 +211,7 @@ SETTINGS = [
     and slot != "warm_start"  # tested with saved runs, because only their weights count
     and setting not in ("layout", *TABLE_SETTINGS)  # tested below
     and setting != "exact_labels"  # It changes only the hash of data with such labels.
+    and setting != "pooled_variance"  # tested with the folds of a regression
     and setting != "test_client"  # tested with named clients
     and not setting.startswith("mask_")  # tested with masks
     and (name, setting) not in ONE_VALUE
