@@ -138,8 +138,9 @@ def _with_saved_columns(
     own_by_name = {encoder.name: encoder for encoder in own.encoders}
     encoders = []
     for name, encoder in zip(_matching_columns(expected, own), expected.encoders, strict=True):
-        date_format = own_by_name.get(name, encoder).date_format
-        encoders.append(replace(encoder, name=name, date_format=date_format))
+        column = own_by_name.get(name, encoder)
+        mean = column.mean if np.isnan(encoder.mean) else encoder.mean  # A private file has none.
+        encoders.append(replace(encoder, name=name, mean=mean, date_format=column.date_format))
     settings = own.settings | {"columns": [vars(encoder) for encoder in encoders]}
     result = replace(dataset, preprocessing=json.dumps(settings))
     if not _encode_alike(dataset, own.encoders, encoders):

@@ -30,7 +30,8 @@ from fedscale.config import ConfigError, RunConfig
 from fedscale.config.other_pythons import stored_hashes
 from fedscale.config.recording import recording
 from fedscale.config.rerun import rerun_advice
-from fedscale.config.subsets import log_subset, message_writer
+from fedscale.config.secret_settings import secrets_note
+from fedscale.config.subsets import log_note, log_subset, message_writer
 from fedscale.core.lazy import with_float32_default
 from fedscale.core.payload import ClientStats
 from fedscale.data.catalogue import Dataset
@@ -183,6 +184,7 @@ def _run(
     sink = Sink() if results is None else Sink(files.absolute_path(results))
     inline_pool = _check_model_and_make_inline_pool(config, problem, gpu_share)
     log_subset(config.data, problem.dataset)  # This reports if only part of the dataset is used.
+    log_note(secrets_note([config]))
     with _saving(config, sink):
         if inline_pool is not None:  # The run has no Ray workers.
             return _run_inline(config, problem, inline_pool, sink, on_measure)

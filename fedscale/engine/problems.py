@@ -15,16 +15,19 @@ import numpy as np
 
 from fedscale.config import ConfigError, RunConfig
 from fedscale.config.exits import exit_as_error
+from fedscale.core import privacy_key
 from fedscale.core.lazy import with_float32_default
 from fedscale.core.payload import ClientStats
 from fedscale.data import catalogue, image_hashes
 from fedscale.data.catalogue import Dataset, Split
 from fedscale.data.checks import image_range
 from fedscale.data.custom import loading
+from fedscale.data.format_statistics import PUBLIC, shared_statistics
 from fedscale.data.partition import client_splits, partitioning
 from fedscale.data.saved_format import InputFormat, check_target_scale, conform, without_outputs
 from fedscale.engine.public_data import load_public_dataset
 from fedscale.engine.warm_start.inherited_weights import (
+    for_seed,
     load_source,
     with_inherited_weights,
     with_sources,
@@ -67,8 +70,18 @@ def load_problem(
     A finished warm start passes its own `input_format`, and needs only weights that it has frozen.
 
     Raises:
-        ConfigError: the data or weights are unavailable, or unsuitable for the task.
+        ConfigError: the data, weights or privacy key are unavailable, or unsuitable for the task.
     """
+    problem = _load_data_and_weights(run, saved_weights, input_format)
+    is_finished = input_format is not None
+    if is_finished or not (run.privacy and run.privacy.sha256):
+        return problem
+    return replace(problem, privacy_key=privacy_key.load_matching(run.privacy.sha256))
+
+
+def _load_data_and_weights(
+    run: RunConfig, saved_weights: tuple[SavedWeights, ...], input_format: InputFormat | None
+) -> Problem:
     if not run.warm_start:
         return _load_in_format(run, {})
     if input_format:
@@ -194,6 +207,11 @@ def describe_dataset(run: RunConfig, problem: Problem) -> dict[str, Any]:
     description["side"] = run.data.read_options.side  # the size to which images were resized
     if dataset.train.scale is not None:  # the means and deviations that standardize features
         description["scale"] = dataset.train.scale.written()
+    if run.privacy and problem.saved_weights:
+        source = for_seed(problem.saved_weights, run.seed)
+        # A private run's results folder has the statistics that its model file would lack.
+        if not (source.folder and "privacy.name" in source.settings):
+            description[PUBLIC] = shared_statistics(description, source.input_format)
     return description
 
 
@@ -226,6 +244,7 @@ def problem_key(run: RunConfig) -> tuple[Any, ...]:
         weights_key,
         run.warm_start.sha256 if run.warm_start else "",
         run.warm_start is not None and run.warm_start.head == "new",
+        run.privacy.sha256 if run.privacy else "",
         *backbone.reading_key(run),  # the settings of its conversion of the data, as by a tokenizer
     )
 
