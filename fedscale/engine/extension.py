@@ -16,7 +16,6 @@ from types import FrameType
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
-import fedscale
 from fedscale.algorithms.runtime.attribute_watcher import AttributeWatcher
 from fedscale.algorithms.runtime.run_length import observing_run_length
 from fedscale.config import RunConfig
@@ -27,7 +26,7 @@ READS_ROUNDS = "reads the number of rounds"
 KEEPS_STATE = "changes variables that checkpoints do not save"
 UNOBSERVED = "may depend on rounds"
 
-_PACKAGE = os.path.dirname(fedscale.__file__)
+_PACKAGE = os.path.dirname(os.path.dirname(__file__))
 _LIBRARIES = ("numpy", "pydantic", "ray", "torch")
 """The packages whose frames may lie between two of the engine's."""
 

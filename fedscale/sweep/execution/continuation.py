@@ -36,6 +36,8 @@ def why_restart(run: RunConfig, length: int) -> str:
         return "the cosine schedule depends on rounds"
     if run.privacy and (run.privacy.epsilon or run.head.from_statistics):
         return "the privacy accounting depends on rounds"
+    if run.privacy and run.privacy.sha256:
+        return "the secret noise depends on rounds"
     if length % run.eval_every:
         return f"round {length} is not a multiple of eval_every={run.eval_every}"
     if _may_evaluate_subset(run):

@@ -35,6 +35,7 @@ class Recovery(FIFOScheduler):
     def on_trial_add(self, controller: Any, trial: Any) -> None:
         """Pass a queued trial to the supervisor."""
         if self._supervisor:
+            ray_internals.omit_trials_from_snapshots(controller)
             self._supervisor.watch(trial)
 
     def on_trial_result(self, controller: Any, trial: Any, result: dict[str, Any]) -> str:

@@ -456,10 +456,10 @@ class Plan:
             console.print(f"{len(new_names)} of them were updated with their new case or label")
 
     def clear(self, console: Console) -> None:
-        """Prepare the saved results of the planned runs, before those runs start.
+        """Delete the saved results that the planned runs will replace, before those runs start.
 
-        Partial results that cannot resume are deleted, so validate the sweep first. With `--fresh`,
-        completed runs are marked as outdated.
+        These are partial results without a usable checkpoint or, with `--fresh`, all results of the
+        planned runs. Deletion is permanent, so validate the sweep first.
         """
         runs = self._grid_runs
         restarts_search = self.request.fresh and self.space is not None
