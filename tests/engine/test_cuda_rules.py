@@ -105,7 +105,7 @@ def test_large_images_are_shrunk_as_on_a_cpu(prepare, side, monkeypatch):
     with simulated_gpu():
         actual = prepare(images, GPU)
         assert actual.is_cuda
-        torch.testing.assert_close(actual.cpu(), expected)
+        assert torch.equal(actual.cpu(), expected)
 
 
 @pytest.mark.parametrize(("mode", "factor"), [("bicubic", 47), ("bilinear", 93)])
