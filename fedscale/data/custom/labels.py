@@ -126,6 +126,13 @@ def _regression_note(column: str) -> Info:
     return Info(f"{subject} are not integers, so the task is regression (task.name=regression)")
 
 
+def as_label_array(labels: Any) -> np.ndarray:
+    """Convert labels to an array, without padding a list's strings to the longest one."""
+    is_filled_list = isinstance(labels, list | tuple) and len(labels) > 0
+    are_strings = is_filled_list and all(isinstance(label, str) for label in labels)
+    return np.asarray(labels, object if are_strings else None)
+
+
 def is_matrix(labels: np.ndarray) -> bool:
     """Return whether each sample has several label values."""
     return labels.ndim == 2 and labels.shape[1] > 1

@@ -18,6 +18,7 @@ import numpy as np
 from fedscale.data.custom import arrays, hub
 from fedscale.data.custom.folders.split_names import whole_split
 from fedscale.data.custom.joining import join_clients
+from fedscale.data.custom.labels import as_label_array
 from fedscale.data.custom.packing import InputArrays
 from fedscale.data.custom.python import torch_datasets
 from fedscale.data.custom.python.client_data import as_dataset, is_pair_list
@@ -348,10 +349,8 @@ def to_array(value: Any) -> np.ndarray:
             value = value.float()
     if hasattr(value, "toarray"):  # a SciPy sparse matrix
         value = value.toarray()
-    if isinstance(value, list | tuple) and value and all(isinstance(item, str) for item in value):
-        return np.array(value, object)  # NumPy would pad every string to the longest one.
     try:
-        array = np.asarray(value)
+        array = as_label_array(value)
     except ValueError:  # The rows differ in length.
         try:
             tokens, _note = pad_tokens(value)

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from fedscale.data.custom.images import decoding
+from fedscale.data.custom.labels import as_label_array
 from fedscale.data.custom.packing import FlatInputs
 from fedscale.data.custom.python.torch_loaders import as_pair, sample_of
 from fedscale.data.custom.table import BadDataError, join_first
@@ -55,7 +56,7 @@ def unzip(dataset: Any, items: Sequence[Any]) -> Items:
             "the dataset has no samples; pass a Dataset or DataLoader that yields at least one item"
         )
     try:
-        return Items(dataset, samples, np.array(labels), notes)
+        return Items(dataset, samples, as_label_array(labels), notes)
     except ValueError:
         raise BadDataError(
             "the labels differ in shape between the dataset's items; make __getitem__ return a "

@@ -25,6 +25,7 @@ from fedscale.data import utf8
 from fedscale.data.custom.folders.layout import CLIENT, LABEL, Entry, Layout
 from fedscale.data.custom.folders.listing import IMAGE_EXTENSIONS, File, paths_of, undecoded
 from fedscale.data.custom.folders.roles import NO_PATH_LABELS, assign_roles
+from fedscale.data.custom.labels import as_label_array
 from fedscale.data.custom.table import (
     LAYOUT_REVISION,
     BadDataError,
@@ -362,7 +363,7 @@ def _check_strings(values: Sequence[Any]) -> None:
 
 def _label_array(labels: list[Any]) -> np.ndarray:
     try:
-        return np.array(labels)
+        return as_label_array(labels)
     except ValueError:
         raise BadDataError(
             "the labels differ in shape; use one label per sample in the y lists of the LEAF files"
