@@ -66,6 +66,7 @@ from fedscale.config.stated import record_preset_settings
 from fedscale.config.warm_start import WarmStart
 from fedscale.core import hashed_clustering, seeds
 from fedscale.core.containers.mappings import without
+from fedscale.core.credentials import is_placeholder
 from fedscale.core.keys import ALWAYS_CONNECTED, selector_key
 from fedscale.core.keys import LATER as NEUTRAL_VALUES
 from fedscale.core.part import Part, overrides_hook
@@ -223,6 +224,8 @@ class RunConfig(PortableModel):
         _check_case_and_rounds(self)
         _check_components(self)
         _check_supported_options(self)
+        if self.privacy is not None:  # Its defaults depend on the data and on client sampling.
+            vars(self)["privacy"] = self.privacy._for_run(self)
         # These two calls raise an error if the settings of the workers are invalid.
         self.blocks()
         gpu_share(self.gpus_per_worker)
@@ -383,6 +386,9 @@ class RunConfig(PortableModel):
             settings["graph.mixing"] = "as drawn"
         if self.algorithm and self.algorithm.origin and (shared := shared_members(self.algorithm)):
             settings["algorithm.shared members"] = " ".join(shared)
+
+        # A secret grants access to something, and must not decide which results are reused.
+        settings |= {key: "" for key, value in settings.items() if is_placeholder(key, value)}
 
         omitted = keys_outside_run_id(self, settings)
         content = without(settings, *omitted)

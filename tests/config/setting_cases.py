@@ -65,6 +65,8 @@ DERIVED = ("data.sha256",)
 """fedscale computes these from the data, so it must refuse any other value."""
 
 VALUES = {
+    "privacy.count_noise": 20,
+    "privacy.epsilon": 4,
     "case": "other",
     "clients_per_worker": 3,
     "gpus_per_worker": 0,  # Other values need a GPU.
@@ -125,12 +127,14 @@ ONE_SHOT = {"regime.participation": 1, "rounds": 1}
 GOSSIP = {"regime.name": "gossip"}
 CLOCK = {"devices.name": "uniform"}
 FIXED_GRAPH = {"graph.resample": False}
+BUDGET = {"privacy.epsilon": 2}
 PUSH_SUM = {"regime.name": "push_sum"}
 
 COMPANIONS = {
     "diagnostics": {"regime.name": "ssdfl", **FIXED_GRAPH},
     "local.prompt_lr": PROMPTS,
-    "privacy.calibration": {"privacy.epsilon": 2},
+    "privacy.noise": {"privacy.epsilon": 0},
+    **{f"privacy.name={name}": BUDGET for name in ("adaptive", "dp_sgd", "gaussian")},
     "algorithm.own_best_round": {"early_stopping.patience": 0, "early_stopping.min_delta": 1},
     "task.name=causal_lm": {"data.name": "pairs.jsonl", "backbone.name": "hf:./llama"},
     "task.name=generation": {"data.name": "pairs.jsonl", "backbone.name": "hf:./llama"},
@@ -220,6 +224,8 @@ COMPANIONS = {
 """The settings that a setting is refused without."""
 
 SAME_RUN_ID = {
+    "privacy.name=gaussian": "it is the default mechanism",
+    "privacy.randomness=seed": "built-in datasets use the seed by default",
     "warm_start.name=saved": "`warm_start.path` already selects it",
     "data.exact_labels": "the data's hash tells whether any labels are merged",
     "data.scale=none": "`auto` resolves to `none` for images",

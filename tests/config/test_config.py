@@ -164,6 +164,7 @@ NEEDS = {
 """Overrides that a component needs before its other settings apply."""
 SETTING_NEEDS = {
     "privacy.calibration": {"privacy.epsilon": 2},
+    "privacy.randomness": {"privacy.noise": 1},
     "data.client_groups": {"data.label_noise": 0.1},
     "data.fold": {"data.folds": 5},
     "data.permute_labels": {"data.local_test": 0.25, "data.client_groups": 2, "data.rotation": 90},

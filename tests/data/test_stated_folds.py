@@ -114,5 +114,5 @@ def test_leaving_one_patient_out_gives_the_pooled_r2(tmp_path):
     assert fs.compare(tmp_path).to_frame().to_numpy().item() == pytest.approx(expected, abs=1e-4)
     with pytest.raises(fs.ConfigError, match=r"seed 0, fold 0\).*seed 0, fold 2\)"):
         fs.load_model(tmp_path / "runs")
-    shuffled = fs.run(fs.preset("fedavg", data=rows, **keys)).summary
+    shuffled = fs.run(fs.preset("fedavg", data=rows, **keys, **{"data.group_by": "none"})).summary
     assert "r2_pooled" not in shuffled

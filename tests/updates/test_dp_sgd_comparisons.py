@@ -13,7 +13,7 @@ from tests.updates.support import models, train
 from tests.updates.test_dp_sgd_budget import epsilon
 
 DP = {"privacy.name": "dp_sgd", "privacy.epsilon": 4, "local.batch_size": 4}
-SAMPLED = DP | {"privacy.calibration": "sampled_rounds", "regime.participation": 0.4}
+SAMPLED = DP | {"regime.participation": 0.4}
 UNSEEN = {"data.unseen_clients": 1, "data.local_test": 0.2}
 
 
@@ -22,7 +22,7 @@ UNSEEN = {"data.unseen_clients": 1, "data.local_test": 0.2}
     ("method", "keys"),
     [
         ("fedavg", {}),
-        ("fedavg", {"data.partition": "iid"}),
+        ("fedavg", {"data.partition": "iid", "privacy.randomness": "key"}),
         ("fedavg", {"workers": 3, "devices.name": "lognormal"}),
         ("dpsgd", {"regime.train_rounds": 3}),
     ],
@@ -53,19 +53,33 @@ def test_the_steps_that_ran_spend_the_budget_across_a_crash(method, keys, tmp_pa
         for round in {row["round"] for row in finished.tables["clients"]}:
             rows = [row for row in finished.tables["clients"] if row["round"] == round]
             assert largest[round] == max(row["privacy_epsilon"] for row in rows)
-    assert not any("not spent" in text for text in run.warnings)
 
 
 def test_a_longer_run_is_calibrated_again_from_its_start():
     assert "privacy" in why_restart(tabular.config(rounds=8, **SAMPLED), 4)
 
 
-def test_only_sampling_leaves_a_budget_unspent():
-    sampled = train(rounds=8, **DP, regime__participation=0.25)
-    assert any("privacy.calibration=sampled_rounds" in text for text in sampled.warnings)
+def test_only_a_stated_calibration_leaves_a_budget_unspent():
+    stated = {"privacy.calibration": "all_rounds"}
+    keys = DP | {"regime.participation": 0.25, "rounds": 8}
+    assert train(**keys).last()["privacy_epsilon"] == pytest.approx(4, abs=0.005)
+    assert train(**keys | stated).last()["privacy_epsilon"] < 3.5
     default, calibrated = train(**DP), train(**DP, privacy__calibration="sampled_rounds")
     assert np.array_equal(models(default), models(calibrated))
-    assert not any("not spent" in text for text in default.warnings)
+
+
+@pytest.mark.parametrize(
+    ("keys", "is_changed"),
+    [
+        ({}, True),
+        ({"regime.participation": 1}, False),
+        ({"privacy.epsilon": 0, "privacy.noise": 1}, False),
+    ],
+)
+def test_the_default_calibration_changes_an_id_only_with_the_noise(keys, is_changed):
+    default = tabular.config(**SAMPLED).replace(keys)
+    stated = default.replace({"privacy.calibration": "all_rounds"})
+    assert (default.run_id != stated.run_id) == is_changed
 
 
 @pytest.mark.parametrize(
