@@ -8,7 +8,6 @@ corrects it as Nadeau and Bengio do ("Inference for the generalization error", 2
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean
@@ -190,17 +189,6 @@ def of_runs(records: pd.DataFrame) -> dict[str, Folds]:
     if not are_swept(records):
         return {}
     return averaged_folds(problems.dataset_settings(records.drop_duplicates("run_id")))
-
-
-def warn_of_default(function: str, runs: pd.DataFrame, *, averages: bool) -> None:
-    """Tell a caller who has not passed `by_fold` which rows a cross-validation gets."""
-    if are_swept(runs):
-        rows = "average the folds" if averages else "keep the folds apart"
-        warnings.warn(
-            f"these rows {rows}; call {function}(by_fold=True) for one row per fold, or "
-            f"{function}(by_fold=False) for the means over the folds",
-            stacklevel=3,
-        )
 
 
 def without_fold(keys: Iterable[str], runs: pd.DataFrame) -> list[str]:
