@@ -150,7 +150,7 @@ def test_a_row_that_changes_an_inherited_value_is_not_tuned(tmp_path):
     assert notes.tolist() == ["12 trials against 0", "", ""]
     text = fs.compare(tmp_path, where={"local.lr": 0.2}).to_markdown()
     assert "trials" not in text and "were tuned" not in text and "as tuned" not in text
-    assert "does not count as tuned" in repr(fs.compare(tmp_path))
+    assert "does not count as tuned" in repr(fs.compare(tmp_path, where={"local.lr": 0.2}))
 
 
 @pytest.mark.slow

@@ -1,6 +1,7 @@
 """An export has uniform digits, and a text that an author could submit."""
 
 import re
+from pathlib import Path
 
 import pytest
 
@@ -12,6 +13,7 @@ from fedscale.report.sweep_figures.tradeoffs import score_and_bytes
 from fedscale.report.table import floats, typesetting
 from fedscale.report.table.model import Cell, TextTable
 from fedscale.report.values.view import SweepView
+from fedscale.store.searches import baselines
 from tests.report.test_export import body, report, write
 
 
@@ -71,6 +73,18 @@ def test_namesakes_and_frames_keep_the_full_names(tmp_path):
     comparison = fs.compare(tmp_path, rows="data.name")
     assert [row.split()[1] for row in body(comparison)] == ["a/train.csv", "b/train.csv", "c"]
     assert comparison.to_frame().index[-1] == "c.npz"
+
+
+@pytest.mark.slow
+def test_an_export_of_stored_baselines_names_no_key(tmp_path):
+    folder = Path(fs.__file__).with_name("benchmarks")
+    board = baselines.read(folder, "cifar10-server.baselines.jsonl")
+    write(tmp_path, "s", "Mine", 0, 0.5, "running")
+    baselines.write(tmp_path / "s", baselines.NAME, board.rows(["fedavg", "fedprox"]))
+    fs.compare(tmp_path, versus="fedavg").save()
+    paper = "".join(path.read_text() for path in tmp_path.glob("paper/*.[tm][ed]*"))
+    assert "Tuning may explain the lead over FedAvg: with the same hyperparameters," in paper
+    assert not re.search(r"local\.|optimizer\.|accuracy.?_mean|counts only if|time \(s\)", paper)
 
 
 def test_many_footnotes_get_a_line_each_or_share_a_range():

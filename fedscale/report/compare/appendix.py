@@ -15,6 +15,7 @@ import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import compress
 from typing import Any
 
 from fedscale.core.folds import FOLD, fold_of
@@ -96,6 +97,15 @@ def table(grid: Arrangement, repeat: bool = False) -> TextTable:
     value_headings += ["Seeds", f"Time per run ({run_unit})"]
     if has_warnings_column:
         value_headings.append("Warnings")
+    if not repeat:  # Stored baselines have no times, for example.
+        num_names = len(name_headings)
+        columns = [*zip(*rows, strict=True)][num_names:]
+        is_filled = [
+            heading == "Seeds" or not {*column} <= {"", "–"}
+            for heading, column in zip(value_headings, columns, strict=True)
+        ]
+        value_headings = [*compress(value_headings, is_filled)]
+        rows = [[*row[:num_names], *compress(row[num_names:], is_filled)] for row in rows]
     return TextTable(
         stubs=name_headings,
         headings=[(heading,) for heading in value_headings],  # Each heading has a single level.

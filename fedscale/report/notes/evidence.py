@@ -14,8 +14,7 @@ from functools import cached_property
 
 import pandas as pd
 
-from fedscale.report.notes import effort, merged, privacy
-from fedscale.report.notes.lucky_leads import lucky_leads
+from fedscale.report.notes import effort, lucky_leads, merged, privacy
 from fedscale.report.notes.overlap import overlapping_splits
 from fedscale.report.notes.untested_folds import untested_folds
 from fedscale.store import current
@@ -51,7 +50,7 @@ class Evidence:
         wording = {}
         for check, found in zip(CHECKS, self._findings, strict=True):
             for text in {*found.values()}:
-                wording[text] = _PAPER_WORDING.get(check, _REMEDY.sub("", text))
+                wording[text] = _PAPER_WORDING.get(check, _without_remedy)(text)
         return {text: new for text, new in wording.items() if new != text}
 
     def caveats(self, run_ids: Collection[str]) -> list[str]:
@@ -114,17 +113,26 @@ def _other_versions(evidence: Evidence) -> dict[str, str]:
     return merged.conflicts(evidence.runs, evidence.folders)
 
 
+def _lucky_leads(evidence: Evidence) -> dict[str, str]:
+    return lucky_leads.lucky_leads(evidence.rounds, evidence.runs, evidence.selections)
+
+
+def _without_remedy(caveat: str) -> str:
+    return _REMEDY.sub("", caveat)
+
+
 Check = Callable[[Evidence], Mapping[str, str]]
-_PAPER_WORDING: dict[Check, str] = {
-    _stale_code: "These results come from an earlier version of the code or data.",
-    _other_versions: "",
+_PAPER_WORDING: dict[Check, Callable[[str], str]] = {
+    _stale_code: lambda _: "These results come from an earlier version of the code or data.",
+    _other_versions: lambda _: "",
+    _lucky_leads: lucky_leads.for_paper,
 }
 CHECKS: list[Check] = [
     _stale_code,
     _other_versions,
     lambda evidence: overlapping_splits(evidence.runs, evidence.selections, evidence.folders),
     _unstable_winners,
-    lambda evidence: lucky_leads(evidence.rounds, evidence.runs, evidence.selections),
+    _lucky_leads,
     _failed_trials,
     lambda evidence: untested_folds(evidence.runs),
     lambda evidence: privacy.caveats(evidence.rounds, evidence.runs),

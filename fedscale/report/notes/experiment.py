@@ -52,12 +52,21 @@ def phrases(
         texts = (describe(settings) for settings in distinct_settings)
         alternatives = list(dict.fromkeys(text for text in texts if text))
         if 0 < len(alternatives) <= _MAX_ALTERNATIVES:
-            found.append(" or ".join(alternatives))
+            found.append(_either(alternatives))
     if attack := _attack(distinct_settings):
         found.append(attack)
     if privacy := guarantee.phrase(runs, rounds):
         found.append(privacy)
     return found
+
+
+def _either(alternatives: Sequence[str]) -> str:
+    """Join phrases. If one only adds a parenthesis to the other, say that it holds in some runs."""
+    short = min(alternatives, key=len)
+    long = max(alternatives, key=len)
+    if long.startswith(f"{short} ("):
+        return f"{long.removesuffix(')')} in some runs)"
+    return " or ".join(alternatives)
 
 
 def counted(number: float, noun: str) -> str:

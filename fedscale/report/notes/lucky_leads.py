@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Mapping
 
 import pandas as pd
@@ -11,6 +12,8 @@ from fedscale.report.values import finals
 from fedscale.store.run_ids import search_id, selections_by_run_id
 from fedscale.store.searches.baseline_check import BaselineCheck
 from fedscale.store.searches.tuning import Selection
+
+_EQUAL_VALUES = ": with the same hyperparameters, "
 
 
 def is_explained(check: BaselineCheck, test_difference: float) -> bool:
@@ -49,6 +52,11 @@ def lucky_leads(
             )
             notes |= dict.fromkeys(own_runs, text)
     return notes
+
+
+def for_paper(caveat: str) -> str:
+    """Return a caveat of `lucky_leads` without the settings' keys."""
+    return re.sub(r": with (this row's|both at the untuned) .*?, ", _EQUAL_VALUES, caveat)
 
 
 def _scores_by_seed(rounds: pd.DataFrame, run_ids: Collection[str], metric: str) -> pd.Series:

@@ -12,8 +12,8 @@ from fedscale.report.table.model import Cell, TextTable
 
 COLUMN_WIDTH = 66
 """The characters that fit across one text column of a two-column paper, if slightly shrunk."""
-PAGE_WIDTH = 140
-"""The characters that fit across the whole page."""
+PAGE_WIDTH = 155
+"""The characters that fit across the whole page, if slightly shrunk."""
 PAGE_ROWS = 40
 """The rows that fit on a page below a caption."""
 _MAX_NOTES = 1500
@@ -167,7 +167,9 @@ def _tabular(
     """Yield the lines of a `tabular` with the stubs and the given other columns."""
     num_stubs = len(table.stubs)
     headings = [table.headings[column] for column in columns]
-    alignments = "l" * num_stubs + "c" * len(columns)
+    alignments = "l" * num_stubs + "".join(
+        _alignment([row[num_stubs + column] for row in rows]) for column in columns
+    )
     yield f"\\begin{{tabular}}{{{alignments}}}"
     yield r"\toprule"
     num_levels = len(headings[0])
@@ -181,6 +183,11 @@ def _tabular(
         yield _latex_row([_latex_cell(cell) for cell in shown])
     yield r"\bottomrule"
     yield r"\end{tabular}"
+
+
+def _alignment(cells: Sequence[Cell]) -> str:
+    """Return the column type in which the numbers line up, although marks follow some of them."""
+    return "l" if any(cell.suffix for cell in cells) else "c"
 
 
 def _spanning_header(headings: Sequence[tuple[str, ...]], level: int, num_stubs: int) -> str:
