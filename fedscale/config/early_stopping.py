@@ -97,9 +97,7 @@ class EarlyStopping(Part):
             return "max"
         return measures.direction(self.monitor, filter(None, (run.metric, run.task)))
 
-    def _updated(
-        self, run: RunSettings, best: Best, round: int, value: float, loss: float = math.nan
-    ) -> Best:
+    def _updated(self, run: RunSettings, best: Best, round: int, value: float, loss: float) -> Best:
         """Return the best round after `round` has reached the validation `value` and `loss`.
 
         Until a value is defined, the latest round counts as best.

@@ -42,7 +42,7 @@ SETTINGS = {
     "rounds": 2,
 }
 RANGES = {"local.lr": "0.0002..0.05:log"}
-OURS = fs.Benchmark("ours", SETTINGS, baselines=["fedavg", "fedprox"], ranges=RANGES)
+OURS = fs.Benchmark("ours", SETTINGS, baselines=["fedavg", "fedprox"], ranges=RANGES, tuner="tpe")
 """
 STORE = "benchmarks lab.py:OURS --store --tune 2 --seeds 3"
 RIVALS = ["fedavg with momentum", "fedavg with clipping", "fedavg with label counts"]

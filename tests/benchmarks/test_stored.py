@@ -51,6 +51,7 @@ OURS = fs.Benchmark(
     },
     baselines=["local_only", "fedavg"],
     ranges={"local.lr": "0.0002..0.05:log"},
+    tuner="tpe",
 )
 
 
@@ -178,6 +179,14 @@ def test_ranges_under_a_name_apply_only_to_that_method(lab):
     assert "local_only: local.lr = 0.0002 … 0.05 (log)" in output
     with pytest.raises(fs.ConfigError, match=r"local\.epochs must be the same"):
         fs.Benchmark("other", lab.settings, ranges={"fedavg": {"local.epochs": "1..5"}})
+
+
+@pytest.mark.slow
+def test_a_method_is_tuned_like_the_stored_baselines(lab):
+    Path("lab.py").write_text(LAB.replace('    tuner="tpe",\n', ""))
+    status, output = command(f"sweep lab.py:Mine {OURS} --tune 2 --baselines stored --dry-run")
+    assert status == 0 and "the tuner is tpe, as for the benchmark's stored baselines" in output
+    assert "finalists" not in output and "unlike this sweep" not in output
 
 
 @pytest.mark.slow

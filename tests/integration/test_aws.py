@@ -97,6 +97,7 @@ def on_head(laptop, arguments):
 def test_a_tuned_sweep_grows_the_cluster_and_survives_preemption(laptop, monkeypatch):
     assert len(instances(laptop)) == 1
     sweep = f"sweep mine.py:Preempted {SMALL} gpus_per_worker=0 --workers 0 --tune 2 --name main"
+    sweep += " --tuner tpe"
     status, output = on_head(laptop, sweep)
     assert status == 0 and "waiting for the cluster to grow" in output, output
     _, lost, replacement = instances(laptop)

@@ -9,7 +9,7 @@ from tests.support import hosted_sweep, hosts
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
-OPTIONS = "--tune 3 --seeds 0-1 local.lr=0.001..1:log"
+OPTIONS = "--tune 3 --tuner tpe --seeds 0-1 local.lr=0.001..1:log"
 
 
 @pytest.fixture

@@ -40,7 +40,9 @@ def test_every_winner_is_tested(one_cpu, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(retries, "MAX_WORKER_LOSSES", 1)
     monkeypatch.setattr(diagnosis, "MIN_CRASHES", 2)
     monkeypatch.setattr(watchdog, "START_FACTOR", 100)  # Imports are slow on a busy machine.
-    sweep = fs.Sweep([Hangs, Dies], tune=2, seeds=1, name="main", eval_every=1, overrides=SMALL)
+    sweep = fs.Sweep(
+        [Hangs, Dies], tune=2, tuner="tpe", seeds=1, name="main", eval_every=1, overrides=SMALL
+    )
     sweep.run(results=str(tmp_path), address="local", workers=0, max_silence=5)
 
     assert sweep.runs["status"].tolist() == ["completed"] * 2

@@ -147,7 +147,7 @@ def test_the_grid_of_periods_has_the_tables_means(made_up_scores):
 def test_tuned_settings_do_not_divide_a_configuration(monkeypatch):
     monkeypatch.setattr("fedscale.report.dispatch.report_of", lambda *_: lambda *_: [])
     keys = {"data.name": "synthetic", "data.clients": 2, "backbone.name": "linear", "rounds": 1}
-    fs.Sweep("fedavg", name="tuned", seeds=3, tune=2, tune_repeats=3, **keys).run()
+    fs.Sweep("fedavg", name="tuned", seeds=3, tune=2, tuner="tpe", tune_repeats=3, **keys).run()
     final = fs.load("results/tuned", "final", short=True)
     assert final.attrs["keys"] == ["method", "label"] and len(final) == 3
     assert final.filter(like="local.").nunique().max() > 1

@@ -162,7 +162,7 @@ def resumed(tmp_path_factory):
     before = {"data.eval_size": 0, "local.decay": 1, "local.steps": 0, "optimizer.carry": False}
     full = ["local.lr=0.001", "local.batch_size=16", "eval_every=5", "data.clients=4"]
     full += [f"{key}={value}" for key, value in before.items()]
-    search = ["--search", "optuna", "--num-samples", "3"]
+    search = ["data.validation=0", "--search", "optuna", "--num-samples", "3"]
     epsilon = str(HERE.parents[1] / "sweeps" / "dfrost_eps.py")
     with inline_tune():
         return place, {

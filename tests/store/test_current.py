@@ -226,7 +226,7 @@ def test_an_edit_marks_exactly_the_classes_that_depend_on_it(project):
 
 @pytest.mark.slow
 def test_tuned_sweeps_add_up_and_know_their_code(project, capsys, monkeypatch):
-    tuned = "--tune 3 --seeds 1"
+    tuned = "--tune 3 --tuner tpe --seeds 1"
     write_method(0.01, field="changed: bool = False")
     assert sweep(f"mine.py:Mine {tuned}") == 0
     assert sweep(f"fedavg {tuned}") == 0
@@ -268,7 +268,7 @@ def test_tuned_sweeps_add_up_and_know_their_code(project, capsys, monkeypatch):
 @pytest.mark.slow
 def test_cleaning_keeps_the_run_of_a_grid_that_lost_a_search(project):
     for options in ("", "--search optuna --num-samples 2"):
-        assert sweep(f"fedavg local.lr=1e-2,0.1 --seeds 0 {options}") == 0
+        assert sweep(f"fedavg local.lr=1e-2,0.1 data.validation=0.2 --seeds 0 {options}") == 0
     assert sorted(fs.load("results/main", "runs")["trial"]) == [1, 2]
     assert fedscale("runs clean --yes") == 0
     assert len(checkpoint.saved_runs("results", "main")) == 2

@@ -23,7 +23,7 @@ def experiments(monkeypatch, without_ray):
 
 
 def tuned(results, prune=False, **options):
-    sweep = fs.Sweep("fedavg", tune=2, seeds=1, name="t", overrides=SMALL, **options)
+    sweep = fs.Sweep("fedavg", tune=2, tuner="tpe", seeds=1, name="t", overrides=SMALL, **options)
     sweep.run(results=str(results), prune=prune)
     return sweep
 

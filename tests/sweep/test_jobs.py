@@ -107,11 +107,11 @@ def test_a_requeued_fresh_job_does_not_continue_earlier_shorter_runs(trains, att
 
 @pytest.mark.slow
 def test_a_requeued_fresh_job_resumes_its_tuning(trains, attempt):
-    assert trains(tune=2, seeds=1) == 9
+    assert trains(tune=2, tuner="tpe", seeds=1) == 9
     attempt(0)
-    trains(4, tune=2, seeds=1, fresh=True)
+    trains(4, tune=2, tuner="tpe", seeds=1, fresh=True)
     attempt(1)
-    assert trains(tune=2, seeds=1, fresh=True) == 5
+    assert trains(tune=2, tuner="tpe", seeds=1, fresh=True) == 5
 
 
 @pytest.mark.slow
@@ -196,13 +196,13 @@ def test_collecting_without_training_keeps_diverged_runs(trains):
 
 @pytest.mark.slow
 def test_collecting_reuses_tuning(trains, capsys):
-    assert trains(4, name="part0", tune=2, seeds=[0]) == 4
-    assert trains(name="early", tune=2, train=False) == 0
+    assert trains(4, name="part0", tune=2, tuner="tpe", seeds=[0]) == 4
+    assert trains(name="early", tune=2, tuner="tpe", train=False) == 0
     assert "1 trials are not complete" in capsys.readouterr().out
-    assert trains(name="part1", tune=2, seeds=[1]) == 2 + 3
-    assert trains(name="part0", tune=2, seeds=[0]) == 3
-    assert trains(name="all", tune=2, train=False) == 0
-    assert trains(name="all", tune=2, results="undisturbed") == 12
+    assert trains(name="part1", tune=2, tuner="tpe", seeds=[1]) == 2 + 3
+    assert trains(name="part0", tune=2, tuner="tpe", seeds=[0]) == 3
+    assert trains(name="all", tune=2, tuner="tpe", train=False) == 0
+    assert trains(name="all", tune=2, tuner="tpe", results="undisturbed") == 12
     for name in ("all", "all-validation"):
         assert_same_results(f"results/{name}", f"undisturbed/{name}")
 

@@ -50,11 +50,6 @@ def split_warnings(run: RunConfig, partition: Partition) -> Iterator[str]:
         )
 
 
-def choice_warnings(_run: RunConfig, best: Best) -> Iterator[str]:
-    """Yield the `best_round_warnings`."""
-    return best_round_warnings(best)
-
-
 def best_round_warnings(best: Best) -> Iterator[str]:
     """Yield the warnings about the round that a finished run has chosen."""
     if best.round == 0:

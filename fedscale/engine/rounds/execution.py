@@ -291,9 +291,6 @@ class StepExecutor(Workers):
         chunks = [chunk for future in futures for chunk in self.pool.get(future)]
         return {key: np.concatenate([chunk[key] for chunk in chunks]) for key in chunks[0]}
 
-    def _validate(self, round: int, ids: np.ndarray) -> float:
-        return self._validation_means(round, ids)[0]
-
     def _validation_means(self, round: int, ids: np.ndarray) -> tuple[float, float]:
         """Evaluate the clients `ids` on their validation samples, for early stopping.
 
