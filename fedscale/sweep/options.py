@@ -177,7 +177,7 @@ SWITCHES = (
         help="Fail a run's attempt after this long without progress, or three times as long before "
         "its first evaluation.  [default: only name such runs]",
     ),
-    click.option("--fresh", is_flag=True, help="Rerun everything, ignoring saved results."),
+    click.option("--fresh", is_flag=True, help="Rerun everything; old runs stay until replaced."),
     click.option(
         "--shared-path",
         is_flag=True,

@@ -44,7 +44,7 @@ def preview(cache, capsys):
         (SEARCH, "such as local.lr=0.001..1:log", "", "local.lr=0.001..1:log"),
         (f"{RATES} {SEARCH} --until 1", "use --tune 16 instead of --search", SEARCH, "--tune 16"),
         (f"data.folds=2 data.fold=0-1 {SEARCH}", "--tune 16 instead of", SEARCH, "--tune 16"),
-        ("data.folds=2", "add data.fold=0-1", "", "data.fold=0-1"),
+        (f"data.folds=2 {RATES} {SEARCH}", "choose one with data.fold=0", "", "data.fold=0"),
         ("seed=0,1", "use --seeds 0,1,2", "seed=0,1", "--seeds 0,1,2"),
         ("workers=2", "use --workers 2", "workers=2", "--workers 2"),
     ],

@@ -186,8 +186,8 @@ def test_repeated_point_keeps_its_saved_results(tmp_path, flags):
     assert reading.completed_run_ids(tmp_path, "small") == {run.run_id}  # until it starts
     plan.clear(Console(quiet=True))
     plan.prepare({"merge.epsilon": 0.1})
-    kept = reading.completed_run_ids(tmp_path, "small")
-    assert kept == (frozenset() if "fresh" in flags else {run.run_id})
+    assert reading.completed_run_ids(tmp_path, "small") == {run.run_id}
+    assert plan.ledger.awaiting_replacement() == ({run.run_id} if "fresh" in flags else set())
     assert plan.run_ids == {run.run_id}
     (tmp_path / "small").rename(tmp_path / "tiny")
     finish(orchestrator(run, str(tmp_path)))  # the trial that has the point now
@@ -271,7 +271,7 @@ def test_journal_with_duplicate_points_resumes(tmp_path):
 
 
 @pytest.mark.slow
-def test_fresh_deletes_the_runs_of_the_replaced_search(tmp_path):
+def test_fresh_outdates_the_runs_of_the_replaced_search(tmp_path):
     """Otherwise an interrupted fresh search would reuse the old runs when it resumes."""
     sweep = Sweep("dfrost", name="tiny", grid={"merge.epsilon": (0.1, 1)})
     options = {"overrides": SMALL, "search": "optuna", "num_samples": 2}
@@ -284,8 +284,9 @@ def test_fresh_deletes_the_runs_of_the_replaced_search(tmp_path):
     kept = _planned(tmp_path, sweep, **other).study
     kept.next()
     _planned(tmp_path, sweep, **options, fresh=True)
-    assert not reading.completed_run_ids(tmp_path, "tiny")
-    assert not _planned(tmp_path, sweep, **options).study.points
+    assert reading.completed_run_ids(tmp_path, "tiny") == {run.run_id}
+    resumed = _planned(tmp_path, sweep, **options)
+    assert not resumed.study.points and not resumed.done
     assert _planned(tmp_path, sweep, **other).study.points == kept.points
 
 

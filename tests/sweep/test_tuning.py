@@ -292,14 +292,17 @@ def test_an_invalid_combination_counts_as_a_failed_trial(tmp_path):
 
 
 @pytest.mark.slow
-def test_fresh_deletes_the_old_test_runs_before_the_first_trial(tmp_path):
+def test_fresh_outdates_the_old_test_runs_before_the_first_trial(tmp_path):
     options = {**SMALL, "data": tabular.dataset(200)}
     search(plan := plan_of(tmp_path, tune=2, **options))
     winner = plan.searches[0].select()[0]
     for run in (winner, unrelated := winner.replace({"rounds": 1})):
         train(run, tmp_path)
     plan_of(tmp_path, tune=2, fresh=True, **options).clear(Console())
-    assert reading.completed_run_ids(str(tmp_path), "tiny") == {unrelated.run_id}
+    assert reading.completed_run_ids(str(tmp_path), "tiny") == {winner.run_id, unrelated.run_id}
+    assert plan_of(tmp_path, tune=2, **options).searches[0].final.ledger._completed() == {
+        unrelated.run_id
+    }
     assert plan_of(tmp_path, tune=2, **options).searches[0].remaining == 2
 
 

@@ -40,6 +40,7 @@ from fedscale.sweep.migrations import searches, set_aside
 from fedscale.sweep.planning import computed_values, reuse, search_split
 from fedscale.sweep.planning.ledger import Ledger
 from fedscale.sweep.planning.metric_choice import MetricChoice
+from fedscale.sweep.planning.other_keys import describe_other_keys
 from fedscale.sweep.planning.request import Request
 from fedscale.sweep.planning.resolving import fit_search_axes, planned_points, resolve
 from fedscale.sweep.planning.spec import SweepSpec
@@ -411,6 +412,8 @@ class Plan:
         ]
         for line in reuse.describe_code_changes(self.grid, saved_runs):
             console.print(line)
+        for line in describe_other_keys(planned_runs, saved_runs):
+            console.print(line)
         # Warn if the report will also show earlier runs with other settings. The report of a tuned
         # sweep does not, because it shows only the configurations that tuning selected.
         if self._reports_other_runs and not self.request.tune:
@@ -456,10 +459,10 @@ class Plan:
             console.print(f"{len(new_names)} of them were updated with their new case or label")
 
     def clear(self, console: Console) -> None:
-        """Delete the saved results that the planned runs will replace, before those runs start.
+        """Prepare the saved results of the planned runs, before those runs start.
 
-        These are partial results without a usable checkpoint or, with `--fresh`, all results of the
-        planned runs. Deletion is permanent, so validate the sweep first.
+        Partial results that cannot resume are deleted, so validate the sweep first. With `--fresh`,
+        completed runs are marked as outdated.
         """
         runs = self._grid_runs
         restarts_search = self.request.fresh and self.space is not None

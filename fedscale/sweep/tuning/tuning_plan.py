@@ -114,16 +114,16 @@ class TuningPlan(Plan):
         return [search for search in self.searches if isinstance(search, Race)]
 
     def clear(self, console: Console) -> None:
-        """With `--fresh`, delete the saved searches with their validation runs and test runs.
+        """With `--fresh`, delete the saved searches, and mark their runs as outdated.
 
-        The test runs are deleted now, so that resuming an interrupted sweep cannot reuse them.
+        The test runs are marked now, so that resuming an interrupted sweep cannot reuse them.
         """
         if not self.request.fresh:
             return
         for search in self.searches:
             saved_trials = search._saved_trials()
-            _delete_test_runs(search, saved_trials)
-            self._delete_trials(search, saved_trials)
+            _outdate_test_runs(search, saved_trials)
+            self._outdate_trials(search, saved_trials)
 
     def drop_invalidated(self) -> list[str]:
         """Restart the searches that have invalidated runs, and say why."""
@@ -139,11 +139,11 @@ class TuningPlan(Plan):
             self.ledger.set_aside(causes)
         return set_aside.describe(causes, self.folder, trains=self.request.train)
 
-    def _delete_trials(self, search: Search, saved_trials: Sequence[Mapping[str, Any]]) -> None:
-        """With `--fresh`, delete a search's log and the validation runs of its saved trials."""
+    def _outdate_trials(self, search: Search, saved_trials: Sequence[Mapping[str, Any]]) -> None:
+        """With `--fresh`, delete a search's log, and mark its validation runs as outdated."""
         validation_runs = [run for values in saved_trials for run in search._possible_runs(values)]
         search._forget()
-        _delete_results(self, validation_runs)
+        _outdate_results(self, validation_runs)
         # `started` has the IDs of the prepared runs. If a new trial has the same values as a saved
         # one, its runs are thus not prepared a second time.
         self.progress.started |= {run.run_id for run in validation_runs}
@@ -343,20 +343,20 @@ def _check_attack_ranges(final: Plan, tuned_axes: Mapping[str, Axis]) -> None:
             )
 
 
-def _delete_test_runs(search: Search, saved_trials: Sequence[Mapping[str, Any]]) -> None:
-    """With `--fresh`, delete the test runs of all saved trials, because any may have won."""
+def _outdate_test_runs(search: Search, saved_trials: Sequence[Mapping[str, Any]]) -> None:
+    """With `--fresh`, outdate the test runs of all saved trials, because any may have won."""
     final = search.final
     space = search.test_space
     valid = [values for values in saved_trials if not space.error(values)]
     test_runs = [space.run(values, seed) for values in valid for seed in final.request.seeds]
-    _delete_results(final, test_runs)
+    _outdate_results(final, test_runs)
 
 
-def _delete_results(plan: Plan, runs: Sequence[RunConfig]) -> None:
-    """With `--fresh`, delete the stored results of some of a plan's runs."""
+def _outdate_results(plan: Plan, runs: Sequence[RunConfig]) -> None:
+    """With `--fresh`, outdate the stored results of some of a plan's runs."""
     # A plan's `ledger` manages its stored results, and its method `ready` prepares runs to start.
     # With `--fresh`, no run is complete and none may resume from a checkpoint, so that preparation
-    # deletes everything that is stored of the runs.
+    # deletes the unfinished runs, and keeps the completed ones only until they are replaced.
     plan.ledger.ready(runs, done=())
 
 
