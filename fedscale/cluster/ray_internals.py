@@ -290,9 +290,10 @@ def forget_finished_trials(controller: Any) -> None:
             shutil.rmtree(trial.local_path, ignore_errors=True)
 
 
-def omit_trials_from_snapshots(controller: Any) -> None:
+def omit_trials_from_snapshots(wrapper: Any) -> None:
     """Keep Ray Tune from writing the trials' pickled configurations, which may hold secrets."""
     with _fallback("Ray Tune's temporary files contain secret settings"):
+        controller = wrapper._tune_controller  # A scheduler's `on_trial_add` gets a wrapper.
         if controller._get_trial_checkpoints is not dict:
             controller._get_trial_checkpoints = dict
 

@@ -151,6 +151,7 @@ if TYPE_CHECKING:
 
         clip: float
         noise: float
+        sha256: str
         epsilon: float
         delta: float
         _is_sample_level: bool

@@ -102,6 +102,20 @@ def test_a_run_and_its_model_file_hold_no_secret(caplog):
         assert (loaded.run_id, loaded.algorithm.api_token) == (secret.run_id, expected)
 
 
+def test_a_model_function_gets_its_secret_and_loads_without_it():
+    Path("net.py").write_text(
+        "from torch import nn\n\n"
+        "def make(num_classes, hf_token=''):\n"
+        "    assert hf_token != 'HIDDEN'\n"
+        "    return nn.Linear(60, num_classes)\n"
+    )
+    settings = SMALL | {"backbone.name": "net.py:make", "backbone.hf_token": TOKEN}
+    run = fs.run(fs.preset("fedavg", **settings), results="shared")
+    fs.save_model(run, "shared/model.safetensors")
+    assert not holders("shared")
+    assert fs.load_model("shared/model.safetensors", backbone="net.py:make").network is not None
+
+
 def test_source_with_a_secret_is_not_stored():
     Path("mine.py").write_text(SOURCE.replace('str = ""', f'str = "{TOKEN}"'))
     fs.run(config(), results="shared")

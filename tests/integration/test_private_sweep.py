@@ -4,6 +4,7 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from pathlib import Path
 
@@ -67,7 +68,14 @@ def holders(folder, secrets):
     return found
 
 
-def test_a_killed_sweep_with_two_workers_resumes_exactly(cache, tmp_path, monkeypatch):
+@pytest.fixture
+def scratch():
+    """Return a folder for Ray's and Ray Tune's files, whose path is short enough for sockets."""
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
+        yield folder
+
+
+def test_a_killed_sweep_with_two_workers_resumes_exactly(cache, scratch, tmp_path, monkeypatch):
     monkeypatch.delenv(privacy_key.VARIABLE)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     features = np.random.default_rng(0).normal(size=(120, 3))
@@ -78,7 +86,13 @@ def test_a_killed_sweep_with_two_workers_resumes_exactly(cache, tmp_path, monkey
 
     command = [sys.executable, "-m", "fedscale.cli", *COMMAND]
     with open("output", "w") as output:
-        process = subprocess.Popen(command, stdout=output, stderr=output, start_new_session=True)
+        process = subprocess.Popen(
+            command,
+            stdout=output,
+            stderr=output,
+            env=os.environ | {"TMPDIR": scratch},
+            start_new_session=True,
+        )
     try:
         while Path("wait").exists():
             assert process.poll() is None, Path("output").read_text()
@@ -109,3 +123,4 @@ def test_a_killed_sweep_with_two_workers_resumes_exactly(cache, tmp_path, monkey
     seed_forms = [seed.to_bytes(32, "big"), seed.to_bytes(32, "little"), str(int(seed)).encode()]
     secrets = [key, *seed_forms, TOKEN.encode()]
     assert holders(tmp_path, secrets) == [privacy_key.key_file()]
+    assert list(Path(scratch).rglob("experiment_state*")) and not holders(scratch, secrets)
