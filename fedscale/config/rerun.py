@@ -107,9 +107,12 @@ def _overrides(config: RunConfig, scale: str) -> dict[str, Any] | None:
         # `preset` appends to this list the overrides that do not apply, instead of rejecting them.
         inapplicable: list[str] = []
         try:
-            return preset(method, scale, overrides, inapplicable).run_id == config.run_id
+            run = preset(method, scale, overrides, inapplicable)
         except ValueError:
             return False
+        # `privacy.noise=0` does not change the run ID, but the run is refused without it.
+        lacks_noise = run.privacy is not None and not run.privacy._is_noise_stated
+        return run.run_id == config.run_id and not lacks_noise
 
     # Prefer the settings that differ from the preset, and fall back on all of them.
     settings = _all_settings(config)

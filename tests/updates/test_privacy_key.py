@@ -12,10 +12,12 @@ from scipy import stats
 
 import fedscale as fs
 from fedscale.config import from_json
+from fedscale.config.rerun import command_for
 from fedscale.core import privacy_key, seeds
 from fedscale.data import stored_runs
 from fedscale.models.seeding import fill_generators
 from fedscale.sweep.execution.continuation import why_restart
+from fedscale.sweep.planning import inheritance
 from tests.support import tabular
 from tests.support.tiny_run import finish
 
@@ -241,3 +243,19 @@ def test_a_sweep_with_one_run_without_noise_is_refused_before_training(tmp_path)
     with pytest.raises(fs.ConfigError, match="would add no noise"):
         sweep.run(address="local", workers=0, results="results")
     assert not list(tmp_path.rglob("rounds*.parquet"))
+
+
+def test_a_printed_command_keeps_the_typed_zero():
+    assert "privacy.noise=0" in command_for(fs.preset("fedavg", **{"privacy.noise": 0}))
+
+
+def test_a_tuned_winner_passes_on_only_the_privacy_settings_that_mattered():
+    def inherited(settings):
+        winner = fs.preset("fedavg", **{"privacy.name": "dp_sgd", "privacy.epsilon": 2} | settings)
+        return inheritance.differences(winner.flat(), fs.preset("fedavg").flat(), (), {})
+
+    assert not inherited({"regime.participation": 1}).keys() & {
+        "privacy.noise",
+        "privacy.calibration",
+    }
+    assert inherited({"privacy.calibration": "all_rounds"})["privacy.calibration"] == "all_rounds"

@@ -49,6 +49,8 @@ def advice(plan: Plan) -> list[str]:
 
 def _commands(default_run: RunConfig, best_run: RunConfig) -> list[str]:
     """Return the sweeps that together test both runs, or none if no command can express them."""
+    if default_run.privacy and not default_run.privacy._is_noise_stated:
+        default_run = best_run  # The search has chosen the noise, which has no default.
     try:
         default_run, best_run = (
             run.replace({"seed": 0, "data.validation": 0.0}) for run in (default_run, best_run)

@@ -11,13 +11,14 @@ each slot to the base class of its components.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 from fedscale.config import BASES
 from fedscale.config.custom_methods import custom_method
 from fedscale.config.recorded import is_sklearn_metric
 from fedscale.config.settings import choices
+from fedscale.core.containers.mappings import without
 from fedscale.core.credentials import is_placeholder
 from fedscale.core.keys import LAYOUT_KEYS, OPTIONAL_SLOTS, selector_key
 from fedscale.core.part import Part
@@ -69,7 +70,18 @@ def differences(
     # A winner's test runs hold nothing out. As an override, that would forbid tuning it further.
     if not inherited.get("data.validation") and not preset_settings.get("data.validation"):
         inherited.pop("data.validation", None)
-    return inherited
+    return without(inherited, *_unstated_privacy_settings(winner_settings))
+
+
+def _unstated_privacy_settings(winner: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the defaults that had no effect, but would weaken or waste another run's privacy."""
+    if winner.get("privacy.epsilon"):
+        yield "privacy.noise"
+    if winner.get("privacy.calibration") == "all_rounds":
+        participation = winner.get("regime.participation", 1)
+        samples_clients = participation < 1 or winner.get("regime.clients_per_round")
+        if not (samples_clients and winner.get("privacy.epsilon")):
+            yield "privacy.calibration"
 
 
 def _with_absent_components(settings: Mapping[str, Any]) -> dict[str, Any]:
