@@ -172,7 +172,8 @@ def _times(seconds: Sequence[float]) -> tuple[str, list[str]]:
     shortest = min(filter(math.isfinite, seconds), default=0)
     unit = next((unit for unit, size in _TIME_UNITS.items() if shortest >= size), "s")
     amounts = [value / _TIME_UNITS[unit] for value in seconds]
-    return unit, ["–" if math.isnan(amount) else f"{amount:.1f}" for amount in amounts]
+    decimals = 2 if shortest < 1 else 1
+    return unit, ["–" if math.isnan(amount) else f"{amount:.{decimals}f}" for amount in amounts]
 
 
 def _setting_cells(
