@@ -158,7 +158,7 @@ def falsify_logs(folder):
 
 @pytest.mark.slow
 def test_a_search_starts_again():
-    search = ("local.lr=0.01..1:log", "--search optuna --num-samples 3")
+    search = ("local.lr=0.01..1:log", "data.validation=0", "--search optuna --num-samples 3")
     assert train(*search) == 6
     right = [trial.value for trial in fs.load_study(FOLDER).trials]
     backdate(FOLDER, RELEASE)
