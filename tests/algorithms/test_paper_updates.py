@@ -243,7 +243,8 @@ def test_fedrep_trains_the_head_and_then_the_body(setup):
         c.own = sgd(fitted, c.batches, mask=BODY)
         return BODY * c.own + HEAD * w
 
-    assert_equal(setup, "fedrep", {"head_epochs": 3}, update, with_private(HEAD))
+    settings = {"head_epochs": 3, "refit_before_eval": False}
+    assert_equal(setup, "fedrep", settings, update, with_private(HEAD))
 
     def refitted(c, w):
         return sgd(with_private(HEAD)(c, w), c.batches[:1] * 10, mask=HEAD)
@@ -341,7 +342,9 @@ def test_pfedme_moves_towards_the_proximal_point(setup):
         return w
 
     settings = {"lam": 2, "inner_steps": 3, "personal_lr": 0.2}
-    assert_equal(setup, "pfedme", settings, update, lambda c, w: c.own)
+    assert_equal(
+        setup, "pfedme", settings | {"refit_before_eval": False}, update, lambda c, w: c.own
+    )
 
     def refitted(c, w):
         update(c, w)

@@ -154,7 +154,7 @@ def test_a_search_with_older_defaults_is_resumed_by_the_printed_arguments(tmp_pa
 @pytest.mark.usefixtures("without_ray")
 def test_ditto_is_tuned_and_tested_by_local_accuracy(tmp_path):
     keys = {**SMALL, "data": tabular.dataset(200), "regime.participation": 1}
-    sweep = fs.Sweep(["ditto", "fedavg"], tune=3, seeds=1, name="s", **keys)
+    sweep = fs.Sweep(["ditto", "fedavg"], tune=3, tuner="tpe", seeds=1, name="s", **keys)
     sweep.run(results=str(tmp_path), address="local", workers=0)
     trials = fs.load(tmp_path / "s-validation", where={"round": 2}).groupby("method")
     for table in (sweep.table(), table_of(tmp_path / "s")):

@@ -23,7 +23,7 @@ from fedscale.sweep.output import failures
 from fedscale.sweep.planning.plan import ABORTED, Plan
 from fedscale.sweep.search.optuna_study import Study
 from tests.support.searches import COMPLETED, dispatcher_of, make_plan
-from tests.support.tiny_run import KEYS, config, finish, orchestrator
+from tests.support.tiny_run import KEYS, finish, orchestrator
 
 pytestmark = pytest.mark.usefixtures("small_transformers")
 
@@ -178,10 +178,10 @@ def test_repeated_point_keeps_its_saved_results(tmp_path, flags):
     sweep = Sweep("dfrost", name="small", grid={"merge.epsilon": (0.1, 1)})
     options = {"search": "optuna", "num_samples": 2, "seeds": (0,), "workers": 0}
     request = Request(results=str(tmp_path), overrides=KEYS, **options, **flags)
-    run = config(workers=0, **{"merge.epsilon": 0.1})
+    plan = Plan.make(sweep, request)
+    (run,) = plan.runs({"merge.epsilon": 0.1})
     finish(orchestrator(run, str(tmp_path)))
     (tmp_path / "tiny").rename(tmp_path / "small")
-    plan = Plan.make(sweep, request)
     plan.skip_completed(Console(quiet=True))
     assert reading.completed_run_ids(tmp_path, "small") == {run.run_id}  # until it starts
     plan.clear(Console(quiet=True))
@@ -275,8 +275,8 @@ def test_fresh_outdates_the_runs_of_the_replaced_search(tmp_path):
     """Otherwise an interrupted fresh search would reuse the old runs when it resumes."""
     sweep = Sweep("dfrost", name="tiny", grid={"merge.epsilon": (0.1, 1)})
     options = {"overrides": SMALL, "search": "optuna", "num_samples": 2}
-    search = _planned(tmp_path, sweep, **options).study
-    run = config(workers=0, **search.points[search.next()])
+    plan = _planned(tmp_path, sweep, **options)
+    (run,) = plan.runs(plan.study.points[plan.study.next()])
     finish(orchestrator(run, str(tmp_path)))
     _planned(tmp_path, sweep, **options)
     assert reading.completed_run_ids(tmp_path, "tiny") == {run.run_id}
@@ -360,7 +360,7 @@ def test_pruned_status_is_restored_after_a_crash(tmp_path):
 @pytest.mark.slow
 def test_search_prunes_runs_and_reports_them(tmp_path, capfd):
     """Most learning rates in the range are far too small, so some points are pruned."""
-    keys = {"data.train_size": 200, "data.test_size": 100, "data.clients": 4}
+    keys = {"data.train_size": 500, "data.clients": 4}
     sweep = Sweep(
         "fedavg",
         name="early",

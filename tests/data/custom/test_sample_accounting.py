@@ -149,6 +149,8 @@ def test_only_runs_that_use_validation_files_depend_on_them():
 @pytest.mark.parametrize("method", ["fedavg", "local_only"])
 def test_validation_files_choose_the_round_and_leave_training_unchanged(method):
     keys = write() | {"data.scale": "standard"}
+    if method == "local_only":  # Otherwise, the table has the losses of the clients' best models.
+        keys["algorithm.own_best_round"] = False
     plain, run = fs.run(config(keys, method)), fs.run(config(keys | STOPPING, method))
     assert run.clients["loss"].tolist() == plain.clients["loss"].tolist()
     assert "the validation files are not used" in plain.summary["warnings"]
