@@ -309,7 +309,8 @@ def test_the_searches_of_a_tuned_sweep_are_drawn_when_opened(browser, tmp_path):
     settings |= {"backbone.name": "linear", "rounds": 1}
     sweep = fs.Sweep(["fedavg", "fedprox"], name="s", overrides=settings, seeds=1, tune=3)
     sweep.run(address="local", workers=0, results=str(tmp_path))
-    trials = fs.load(tmp_path / "s-validation", "final", {"method": "fedprox"}).sort_values("trial")
+    first_seed = {"method": "fedprox", "seed": 1000}
+    trials = fs.load(tmp_path / "s-validation", "final", first_seed).sort_values("trial")
     with open_tab(browser, build_report(tmp_path)) as tab:
         search = tab.locator("[data-tuned] details", has_text="FedProx: trial")
         search.locator("summary").click()
