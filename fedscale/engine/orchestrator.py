@@ -513,6 +513,8 @@ class RoundOrchestrator:
                 self._warn(f"early_stopping: training diverged after the best round ({error})")
                 self._history["last_round"] = self.committed
                 last_row = self.last()
+            finally:
+                self._progress.pause()
         self._count_seconds()
         if self.done:
             self._complete()

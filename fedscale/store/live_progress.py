@@ -6,6 +6,7 @@ Result rows are saved only at evaluations, which may be hours apart.
 from __future__ import annotations
 
 import json
+import threading
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -34,17 +35,33 @@ class ProgressWriter:
         self._name = _name(run_id)
         self._throttle = Throttle(folder, starts_with_pause=True)
         self._has_written = False
+        self._latest = LiveProgress(0, None)
+        self._timer: threading.Timer | None = None
 
     def update(self, progress: LiveProgress) -> None:
-        """Note that a round has ended."""
-        self._throttle.call_if_due(lambda: self._write(progress))
+        """Note that a round has ended. Call `pause` when no further round follows."""
+        self._latest = progress
+        if self._timer and self._timer.is_alive():
+            return
+        if delay := self._throttle.seconds_until_due:  # The next round may take much longer.
+            self._timer = threading.Timer(delay, self._throttle.call_if_due, [self._write])
+            self._timer.start()
+        else:
+            self._throttle.call_if_due(self._write)
 
-    def _write(self, progress: LiveProgress) -> None:
-        files.write_bytes(self._folder, self._name, json.dumps(progress._asdict()).encode())
+    def _write(self) -> None:
+        files.write_bytes(self._folder, self._name, json.dumps(self._latest._asdict()).encode())
         self._has_written = True
+
+    def pause(self) -> None:
+        """Write nothing until the next `update`."""
+        if self._timer:
+            self._timer.cancel()
+            self._timer.join()
 
     def close(self) -> None:
         """Delete the file, because the run has ended."""
+        self.pause()
         if self._has_written:
             with suppress(files.StoreError):
                 files.remove(self._folder, self._name)

@@ -14,6 +14,7 @@ from rich.console import Console
 import fedscale as fs
 from fedscale.cli.runs.stopping import stop
 from fedscale.cluster import local
+from fedscale.store import live_progress
 from fedscale.store.io import files, throttle
 from fedscale.store.searches import journal
 from fedscale.sweep.execution import steering
@@ -79,13 +80,13 @@ import fedscale as fs
 
 
 class Gated(fs.Algorithm):
-    def broadcast(self, server):
+    def broadcast(self, server, client_id):
         while server.round == 3 and not os.path.exists({gate!r}):
             open({gate!r} + str(server.config.seed), "w").close()
             time.sleep(0.1)
-        if server.round == 3 and server.config.seed == 1:
+        if (server.round, server.config.seed, client_id) == (3, 1, 0):
             time.sleep(1.5)  # The run looks for requests once a second.
-        return super().broadcast(server)
+        return super().broadcast(server, client_id)
 """
 
 
@@ -164,6 +165,17 @@ def test_a_stop_that_cannot_act_is_refused(without_ray, capsys):
     assert exits == [2] and "no running run matches" in capsys.readouterr().err
     assert command("runs stop results/s seed=1") == 2
     assert "no sweep is running there" in capsys.readouterr().err
+
+
+def test_a_round_that_ends_too_soon_is_published_later(tmp_path, monkeypatch):
+    monkeypatch.setattr(throttle, "LOCAL_INTERVAL_S", 0.05)
+    writer = live_progress.ProgressWriter(str(tmp_path), "run")
+    writer.update(live_progress.LiveProgress(1, 0.5))
+    if writer._timer:
+        writer._timer.join()
+    assert live_progress.read(tmp_path, "run") == (1, 0.5)
+    writer.close()
+    assert live_progress.read(tmp_path, "run") is None
 
 
 def test_watch_and_the_log_show_the_round_and_loss_between_evaluations(

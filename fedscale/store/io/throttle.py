@@ -22,6 +22,11 @@ class Throttle:
         self._interval = REMOTE_INTERVAL_S if "://" in folder else LOCAL_INTERVAL_S
         self._due = time.monotonic() + (self._interval if starts_with_pause else 0.0)
 
+    @property
+    def seconds_until_due(self) -> float:
+        """The time until the next request may be made."""
+        return max(0.0, self._due - time.monotonic())
+
     def call_if_due(self, request: Callable[[], object]) -> None:
         """Call `request`, unless the previous call was too recent."""
         start = time.monotonic()
