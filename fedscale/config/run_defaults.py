@@ -114,3 +114,5 @@ _RULES: dict[str, Callable[[_Parts], object]] = {
     "prompts.start": _prompt_start,
     "task.pooled_variance": _pools_variance,
 }
+KEYS = tuple(_RULES)
+"""The settings whose defaults depend on the run."""

@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from fedscale.config import BASES, ConfigError, RunConfig, scales
+from fedscale.config import BASES, ConfigError, RunConfig, run_defaults, scales
 from fedscale.config.benchmarks import names as benchmark_names
 from fedscale.config.matching import matches
 from fedscale.core.containers.mappings import without
@@ -156,7 +156,7 @@ class Winners:
         method: Any,
         label: str,
         changes: Mapping[str, Any],
-        build_preset: Callable[[], RunConfig],
+        build_preset: Callable[..., RunConfig],
     ) -> dict[str, Any]:
         """Return the overrides that turn a method's preset into its winner.
 
@@ -165,7 +165,7 @@ class Winners:
                 gets its parent's winner.
             label: The label under which the sweep lists the method as a baseline, or "".
             changes: The user's overrides, which select a grid point and are applied afterwards.
-            build_preset: Returns the method's preset without overrides.
+            build_preset: Returns the method's preset, and takes `overrides` and `spare`.
 
         Raises:
             ConfigError: No winner or several match, or a custom component is missing.
@@ -180,7 +180,10 @@ class Winners:
             *self._excluded_component_keys(winner, method, changes, preset_settings, differences),
             *inheritance.ablated_keys(method, tuned_method=winner.settings["method"]),
         }
-        return without(differences, *excluded_keys)
+        inherited = without(differences, *excluded_keys)
+        own_settings = without(winner.settings, *excluded_keys)
+        fixed_keys = winner.selection.chosen.keys() & own_settings.keys()
+        return _with_stated_run_defaults(inherited, own_settings, fixed_keys, build_preset)
 
     def _check_fold(self, winner: Winner, changes: Mapping[str, Any]) -> None:
         """Raise ConfigError if the winner's search has seen the test samples of the run's fold."""
@@ -310,6 +313,26 @@ def _as_settings(changes: Mapping[str, Any]) -> dict[str, Any]:
             for field in component.model_fields_set:
                 settings[f"{slot}.{field}"] = getattr(component, field)
     return {**settings, **changes}
+
+
+def _with_stated_run_defaults(
+    inherited: dict[str, Any],
+    winner_settings: Mapping[str, Any],
+    tuned_keys: Collection[str],
+    build_preset: Callable[..., RunConfig],
+) -> dict[str, Any]:
+    """Inherit a default that depends on the run only if the winner has departed from it.
+
+    Otherwise, the default follows the changes that the new sweep makes.
+    """
+    keys = [key for key in run_defaults.KEYS if key in winner_settings and key not in tuned_keys]
+    others = without(inherited, *keys)
+    try:
+        defaults = build_preset(overrides=others, spare=[]).flat()
+    except ConfigError:  # The winner needs an object that only the new sweep has.
+        return inherited
+    stated = [key for key in keys if key in defaults and winner_settings[key] != defaults[key]]
+    return others | {key: winner_settings[key] for key in stated}
 
 
 def _preset_settings(winner: Winner, build_preset: Callable[[], RunConfig]) -> Mapping[str, Any]:
