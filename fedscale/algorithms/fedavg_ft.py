@@ -1,5 +1,6 @@
 """FedAvg with local fine-tuning, the simplest personalized method."""
 
+from collections.abc import Mapping
 from typing import Any
 
 from pydantic import Field
@@ -30,6 +31,12 @@ class FedAvgFT(fs.Algorithm):
     restart_lr: bool = False
     """Without `finetune_lr`, fine-tune at the clients' undecayed rates instead of the current
     round's. The default is true if these rates decay."""
+
+    def _run_defaults(self, parts: Mapping[str, Any]) -> dict[str, object]:
+        """Restart a decaying rate, at whose last value the clients would barely fine-tune."""
+        local = parts["local"]
+        decays = local.lr_schedule != "constant" or local.decay < 1
+        return {"restart_lr": decays and not self.finetune_lr}
 
     def search_space(self, run: object) -> dict[str, object]:
         """Search the length of fine-tuning."""

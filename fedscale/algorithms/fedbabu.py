@@ -1,6 +1,6 @@
 """FedBABU: body aggregation and body update, followed by fine-tuning."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from pydantic import Field
@@ -29,6 +29,12 @@ class FedBABU(fs.Algorithm):
     restart_lr: bool = False
     """Without `finetune_lr`, fine-tune at the clients' undecayed rates instead of the current
     round's. The default is true if these rates decay."""
+
+    def _run_defaults(self, parts: Mapping[str, Any]) -> dict[str, object]:
+        """Restart a decaying rate, at whose last value the clients would barely fine-tune."""
+        local = parts["local"]
+        decays = local.lr_schedule != "constant" or local.decay < 1
+        return {"restart_lr": decays and not self.finetune_lr}
 
     def search_space(self, run: object) -> dict[str, object]:
         """Search the length of fine-tuning."""

@@ -1,6 +1,6 @@
 """FedRep: a shared representation, trained in alternation with personal heads."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Any, ClassVar
 
 from pydantic import Field
@@ -37,6 +37,11 @@ class FedRep(fs.Algorithm):
     refit_before_eval: bool = False
     """Fit each head to the current body before evaluation, for `head_epochs` but at least 10.
     The default is true unless all clients train in every round."""
+
+    def _run_defaults(self, parts: Mapping[str, Any]) -> dict[str, object]:
+        """Refit if clients can miss rounds, which leaves their personal models outdated."""
+        all_train = "all clients" in parts["regime"].offers and parts.get("devices") is None
+        return {"refit_before_eval": not all_train}
 
     def search_space(self, run: object) -> dict[str, object]:
         """Search the length of the head's phase."""

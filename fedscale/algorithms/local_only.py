@@ -1,6 +1,7 @@
 """The baseline of personalized methods: every client trains alone."""
 
 import math
+from collections.abc import Mapping
 from typing import Any, ClassVar
 
 from torch import nn
@@ -26,6 +27,10 @@ class LocalOnly(fs.Algorithm):
     own_best_round: bool = False
     """Score each client's model of the round that was best for that client. The default is true
     with early stopping."""
+
+    def _run_defaults(self, parts: Mapping[str, Any]) -> dict[str, object]:
+        """Let each client choose its round if it has validation samples."""
+        return {"own_best_round": parts.get("early_stopping") is not None}
 
     def check(self, run: Any) -> None:
         """Require the validation samples on which a client chooses its round."""

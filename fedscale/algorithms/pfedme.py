@@ -1,6 +1,7 @@
 """pFedMe: personalized federated learning with Moreau envelopes."""
 
 import copy
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -39,6 +40,11 @@ class PFedMe(fs.Algorithm):
     refit_before_eval: bool = False
     """Compute each client's personal model from the current global model before evaluation.
     The default is true unless all clients train in every round."""
+
+    def _run_defaults(self, parts: Mapping[str, Any]) -> dict[str, object]:
+        """Refit if clients can miss rounds, which leaves their personal models outdated."""
+        all_train = "all clients" in parts["regime"].offers and parts.get("devices") is None
+        return {"refit_before_eval": not all_train}
 
     def search_space(self, run: object) -> dict[str, object]:
         """Search the coupling and the inner step size, with a product below 2."""

@@ -22,46 +22,48 @@ from fedscale.tasks.regression import Regression
 
 _Parts = Mapping[str, Any]
 """A run's components by slot."""
+_HOOK = "_run_defaults"
+"""An algorithm's optional method, which takes the components and returns defaults by name."""
 
 
 def with_run_defaults(parts: _Parts) -> dict[str, Any]:
     """Return the components with the defaults that suit this run, where the user has set none."""
     suited = dict(parts)
-    for key, rule in _RULES.items():
+    for key, value in run_defaults(parts).items():
         slot, _, name = key.partition(".")
-        part = suited.get(slot)
-        if part is None or not _is_open(part, name):
-            continue
-        value = rule(parts)
-        if value != vars(part)[name]:
+        part = suited[slot]
+        if name not in part.model_fields_set and value != vars(part)[name]:
             suited[slot] = part.model_copy()
             # `model_copy(update=...)` would record the setting as stated.
             vars(suited[slot])[name] = value
     return suited
 
 
-def _is_open(part: Part, name: str) -> bool:
-    """Return whether a component has this built-in setting, and nobody has given it a value."""
-    declarer = declaring_class(type(part), name)
-    is_built_in = declarer is not None and is_builtin_class(declarer)
-    return is_built_in and name not in part.model_fields_set
+def run_defaults(parts: _Parts) -> dict[str, object]:
+    """Return the defaults that depend on the run by key, whether or not the user has set them."""
+    defaults = {key: rule(parts) for key, rule in _RULES.items() if _is_built_in(parts, key)}
+    if algorithm := parts.get("algorithm"):
+        defaults |= _declared_defaults(algorithm, parts)
+    return {key: value for key, value in defaults.items() if value is not None}
 
 
-def _restarts_rate(parts: _Parts) -> bool:
-    """A rate that has decayed by the last round would barely fine-tune."""
-    local = parts["local"]
-    decays = local.lr_schedule != "constant" or local.decay < 1
-    return bool(decays and not parts["algorithm"].finetune_lr)
+def _is_built_in(parts: _Parts, key: str) -> bool:
+    """Return whether the run has a setting, and no custom class has declared it anew."""
+    slot, _, name = key.partition(".")
+    declarer = declaring_class(type(parts[slot]), name) if parts.get(slot) is not None else None
+    return declarer is not None and is_builtin_class(declarer)
 
 
-def _refits_personal_models(parts: _Parts) -> bool:
-    """The personal model of a client that has missed rounds is outdated."""
-    everyone_trains = "all clients" in parts["regime"].offers and parts.get("devices") is None
-    return not everyone_trains
-
-
-def _chooses_own_round(parts: _Parts) -> bool:
-    return parts.get("early_stopping") is not None
+def _declared_defaults(algorithm: Part, parts: _Parts) -> dict[str, object]:
+    """Return the defaults that a method's file declares, so that a copy of that file keeps them."""
+    kind = type(algorithm)
+    owner = next((base for base in kind.__mro__ if _HOOK in vars(base)), None)
+    defaults = getattr(algorithm, _HOOK)(parts) if owner else {}
+    return {
+        f"algorithm.{name}": value
+        for name, value in defaults.items()
+        if declaring_class(kind, name) is owner
+    }
 
 
 def _tie_break(parts: _Parts) -> str:
@@ -85,17 +87,16 @@ def _clipping_radius(parts: _Parts) -> object:
     return type(merge).model_fields["tau"].default
 
 
-def _prompt_start(parts: _Parts) -> object:
+def _prompt_start(parts: _Parts) -> str | None:
     """On CLIP, prompts from noise drift too far apart for a head that sums the clients' features.
 
-    The measurements are in docs/results/fedopal.md.
+    The measurements are in docs/results/fedopal.md. Otherwise, `Prompts.suited` has chosen.
     """
     prompts = parts["prompts"]
     is_clip = parts["backbone"].display_name == ClipB16.key
     tunes_image_prompts = prompts.held and not isinstance(prompts, Text)
-    if is_clip and tunes_image_prompts and parts["head"].display_name == "ridge":
-        return "patches"
-    return prompts.start
+    has_ridge_head = parts.get("head") is not None and parts["head"].display_name == "ridge"
+    return "patches" if is_clip and tunes_image_prompts and has_ridge_head else None
 
 
 def _pools_variance(parts: _Parts) -> bool:
@@ -105,14 +106,10 @@ def _pools_variance(parts: _Parts) -> bool:
 
 
 _RULES: dict[str, Callable[[_Parts], object]] = {
-    "algorithm.own_best_round": _chooses_own_round,
-    "algorithm.refit_before_eval": _refits_personal_models,
-    "algorithm.restart_lr": _restarts_rate,
     "early_stopping.tie_break": _tie_break,
     "local.drop_tiny_batch": _drops_tiny_batch,
     "merge.tau": _clipping_radius,
     "prompts.start": _prompt_start,
     "task.pooled_variance": _pools_variance,
 }
-KEYS = tuple(_RULES)
-"""The settings whose defaults depend on the run."""
+"""The rule of each setting. It returns None to leave the setting as it is."""

@@ -65,6 +65,7 @@ DERIVED = ("data.sha256",)
 """fedscale computes these from the data, so it must refuse any other value."""
 
 VALUES = {
+    "algorithm.refit_before_eval": False,
     "privacy.count_noise": 20,
     "privacy.epsilon": 4,
     "case": "other",
@@ -224,6 +225,7 @@ COMPANIONS = {
 """The settings that a setting is refused without."""
 
 SAME_RUN_ID = {
+    "algorithm.own_best_round": "it is the default with early stopping",
     "privacy.name=gaussian": "it is the default mechanism",
     "privacy.randomness=seed": "built-in datasets use the seed by default",
     "warm_start.name=saved": "`warm_start.path` already selects it",

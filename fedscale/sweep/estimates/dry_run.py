@@ -39,7 +39,7 @@ _OFFLINE = re.compile(r"(?i)offline.?mode|HF_HUB_OFFLINE|LocalEntryNotFound|coul
 
 
 def describe(plan: Plan, console: Console, tuning: TuningPlan | None = None) -> None:
-    """Print what a sweep would train, and then its estimated duration and resources."""
+    """Print a sweep's estimated duration and resources, and then what it would train."""
     stages = filter(None, (tuning, plan))
     invalidated_lines = [line for stage in stages for line in stage.drop_invalidated()]
     console.print(f"sweep {plan.sweep.name} at scale {plan.request.scale}")
@@ -47,7 +47,7 @@ def describe(plan: Plan, console: Console, tuning: TuningPlan | None = None) -> 
         estimates = _estimates(plan, tuning)
     # `tuning` is the plan of the hyperparameter searches of `--tune`, or None without that option.
     tuning_lines = tuning.describe() if tuning else ()
-    for line in chain(settings_text.describe(plan), tuning_lines, estimates, _resources(plan)):
+    for line in chain(estimates, _resources(plan), settings_text.describe(plan), tuning_lines):
         console.print(line, highlight=False, markup=False)
     console.print(f"results would be saved in {files.display_path(plan.folder)}", highlight=False)
     for line in invalidated_lines:

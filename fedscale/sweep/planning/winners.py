@@ -17,9 +17,10 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from fedscale.config import BASES, ConfigError, RunConfig, run_defaults, scales
+from fedscale.config import BASES, ConfigError, RunConfig, scales
 from fedscale.config.benchmarks import names as benchmark_names
 from fedscale.config.matching import matches
+from fedscale.config.run_defaults import run_defaults
 from fedscale.core.containers.mappings import without
 from fedscale.core.folds import FOLD, FOLDS
 from fedscale.core.keys import selector_key
@@ -325,14 +326,14 @@ def _with_stated_run_defaults(
 
     Otherwise, the default follows the changes that the new sweep makes.
     """
-    keys = [key for key in run_defaults.KEYS if key in winner_settings and key not in tuned_keys]
-    others = without(inherited, *keys)
     try:
-        defaults = build_preset(overrides=others, spare=[]).flat()
+        run = build_preset(overrides=inherited, spare=[])
     except ConfigError:  # The winner needs an object that only the new sweep has.
         return inherited
-    stated = [key for key in keys if key in defaults and winner_settings[key] != defaults[key]]
-    return others | {key: winner_settings[key] for key in stated}
+    defaults = run_defaults({part.slot: part for part in run.parts})
+    keys = [key for key in defaults if key in winner_settings and key not in tuned_keys]
+    stated = {key: winner_settings[key] for key in keys if winner_settings[key] != defaults[key]}
+    return without(inherited, *keys) | stated
 
 
 def _preset_settings(winner: Winner, build_preset: Callable[[], RunConfig]) -> Mapping[str, Any]:
