@@ -373,7 +373,7 @@ def doctor_(gpu: bool = False) -> int:
     multiple=True,
     callback=paper.numbers(click.IntRange(1)),
     metavar="ROUND,...",
-    help="Add the score at each ROUND.",
+    help="Add the score at each ROUND, also of the unfinished runs that have reached it.",
 )
 @click.option(
     "--objective",
