@@ -217,3 +217,18 @@ def test_a_winner_can_be_tuned_in_another_range(data):
     assert search.base.data == winner.data
     trials = search.space.examples()
     assert {(trial.data.validation, trial.local.mu) for trial in trials} == {(0.2, 0.25)}
+
+
+@pytest.mark.parametrize("stated", [{}, {"algorithm.restart_lr": False}])
+def test_a_default_that_depends_on_the_run_is_inherited_only_if_it_was_replaced(stated):
+    winner = fs.preset("fedavg_ft", **{"local.lr": 0.2, "local.decay": 0.9}, **stated)
+    store_winners((winner, ["local.lr"], ""))
+    (same,) = planned("fedavg_ft")
+    (constant,) = planned("fedavg_ft local.decay=1")
+    assert same.run_id == winner.run_id and not constant.algorithm.restart_lr
+
+
+def test_an_ablation_gets_the_defaults_that_its_changes_need():
+    store_winners((fs.preset("fedavg_ft", **{"local.lr": 0.2}), ["local.lr"], ""))
+    (scheduled,) = planned("fedavg_ft local.decay=0.9")
+    assert scheduled.algorithm.restart_lr
