@@ -203,7 +203,7 @@ def _read_run(folder: str, run_id: str, config: str, hashes: dict[str, np.ndarra
 def missing_checkpoint(run_id: str) -> str:
     """Explain that a completed run has its results, but no model."""
     return (
-        f"the checkpoint of {run_id} was deleted, as by `fedscale runs clean`, or is damaged; "
+        f"the checkpoint of {run_id} was deleted, as by `fedscale runs clean`; "
         "fedscale.load still reads its scores; to get its model, repeat the run, or its sweep "
         "with --fresh"
     )
