@@ -134,8 +134,6 @@ ONLY_FOR: dict[str, tuple[str, ...]] = {
     "backbone.keep_classifier": (),
     "backbone.template": (),
     "privacy.calibration": ("dp_sgd",),
-    "privacy.randomness": (),
-    "privacy.sha256": (),
     "regime.clients_per_round": ("gossip", "server"),
     "regime.mix_after": ("cstc", "gossip", "pdfl", "sdfl", "ssdfl", "stc", "tthf"),
     "server.follow_schedule": ("sgd",),
