@@ -53,7 +53,7 @@ def stragglers(sizes: list[int]) -> fs.Devices:
 
     class Stragglers(fs.Devices):
         def device(self, client: int, rng: np.random.Generator) -> fs.Device:
-            return fs.Device(speed=EPOCHS * sizes[client], upload=1e9, download=1e9)
+            return fs.Device(speed=EPOCHS * sizes[client], upload=1e20, download=1e20)
 
         def slowdown(self, client: int, rng: np.random.Generator) -> float:
             return EPOCHS / int(rng.integers(1, EPOCHS)) if rng.random() < 0.9 else 1.0

@@ -279,11 +279,12 @@ def _differing_presets(
 
 def _preset_value(component: Part, name: str) -> Any:
     """Return the value that a method's preset gives a setting, or else the setting's default."""
-    if name in component.model_fields_set:  # pydantic lists the explicitly given settings here.
-        return getattr(component, name)
-    # The default is read from the class, because the component may have replaced it. For example,
-    # data.scale=auto becomes "standard" or "none", depending on the dataset.
-    return type(component).model_fields[name].default
+    default = type(component).model_fields[name].default
+    # The component may have replaced "auto". For example, data.scale=auto becomes "standard" or
+    # "none", depending on the dataset. Pydantic lists the explicitly given settings.
+    if default == "auto" and name not in component.model_fields_set:
+        return default
+    return getattr(component, name)
 
 
 def _format_defaults(key: str, default: Any, by_method: dict[str, Any]) -> str:

@@ -531,7 +531,7 @@ def seconds(name, speed, bandwidth):
 @pytest.mark.parametrize("name", NAMES)
 def test_simulated_time_follows_the_bytes_and_the_operations(name):
     transfers, operations = (
-        seconds(name, *x) / seconds("", *x) for x in [(1e6, 1e-3), (1e-6, 1e6)]
+        seconds(name, *x) / seconds("", *x) for x in [(1e20, 1e-3), (1e-6, 1e20)]
     )
     assert transfers == pytest.approx(MESSAGES[name] / 84, rel=1e-3)
     assert operations == pytest.approx(PASSES.get(name, 1), rel=0.02)

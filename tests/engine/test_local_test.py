@@ -159,6 +159,7 @@ def test_a_clients_score_counts_every_token_once(tmp_path):
     (path := tmp_path / "a.csv").write_text("\n".join(["text", *texts]))
     keys = {"data.name": str(path), "data.text": "text", "data.partition": "iid", "data.clients": 2}
     keys |= {"backbone.name": "lstm", "backbone.length": 16, "backbone.width": 8, "rounds": 2}
+    keys["data.group_by"] = "none"  # Each client is tested on both kinds of its repeated texts.
     run, data, parts = train("fedavg", {"data.local_test": 0.5, "local.lr": 1}, keys)
     network = fs.load_model(run).network
     for client, rows in enumerate(parts.held_out):

@@ -494,6 +494,5 @@ def test_builtin_run_ids_are_unchanged():
     assert plain.run_id == "ssdfl-s0-9f6d17bbdac3"
     changed = {"local.lr": 0.5, "merge.name": "mean", "metric.name": "f1", "seed": 3}
     assert fs.preset("fedavg", **changed).run_id == "fedavg-s3-eaeb741caca0"
-    assert fs.preset("fedavg", **{"backbone.name": "timm:resnet18"}).run_id == (
-        "fedavg-s0-ec0cf65760eb"
-    )
+    every_batch = {"backbone.name": "timm:resnet18", "local.drop_tiny_batch": False}
+    assert fs.preset("fedavg", **every_batch).run_id == "fedavg-s0-ec0cf65760eb"

@@ -86,6 +86,7 @@ def test_log_shows_remaining_time_once_a_minute_without_the_start_of_the_workers
         display.measured(
             {"score": 0.5, "status": "running", "metric": "accuracy", "rounds_done": 10}
         )
+        display.log_overview(list)
     assert out.getvalue().splitlines() == [
         "1 runs, 500 rounds in total ...",
         "run 0/1: 10/500 rounds · 1:10",

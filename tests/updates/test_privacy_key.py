@@ -16,6 +16,7 @@ from fedscale.config.rerun import command_for
 from fedscale.core import privacy_key, seeds
 from fedscale.data import stored_runs
 from fedscale.models.seeding import fill_generators
+from fedscale.store.history import provenance
 from fedscale.sweep.execution.continuation import why_restart
 from fedscale.sweep.planning import inheritance
 from tests.support import tabular
@@ -174,6 +175,9 @@ def test_a_run_never_trains_with_another_key(monkeypatch):
 @pytest.mark.usefixtures("without_ray")
 def test_a_sweep_says_that_another_key_replaces_its_runs(monkeypatch, capsys):
     np.savez("data.npz", x=X, y=Y)
+    # The latest run counts, and these sweeps can start within one second.
+    minutes = iter(range(10, 60))
+    monkeypatch.setattr(provenance, "now", lambda: f"2030-01-01T00:{next(minutes)}:00+00:00")
 
     def sweep(seeds, more=None):
         settings = SMALL | NOISE | {"data.name": "data.npz"} | (more or {})

@@ -54,7 +54,7 @@ CHANGED_DEFAULTS: tuple[tuple[str, Any, Any, tuple[str, ...]], ...] = (
     ("early_stopping.tie_break", "earliest", "loss", ()),
     ("local.drop_tiny_batch", False, True, ()),
     ("merge.tau", 0.1, 0.0, ()),
-    ("prompts.start", "noise", "patches", ("fedopal", "fedopal_restat", "fedopal_gossip")),
+    ("prompts.start", "noise", "patches", ()),
     ("privacy.calibration", "all_rounds", "sampled_rounds", ()),
 )
 """Key, old default, current default, and the affected methods (empty for all methods)."""

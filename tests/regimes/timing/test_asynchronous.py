@@ -18,7 +18,7 @@ class Staggered(fs.Devices):
     """Client u's round trip takes 1.37^u seconds, all but a negligible part of it latency."""
 
     def device(self, client, rng):
-        return fs.Device(1e9, 1e9, 1e9, 1.37**client / 2)
+        return fs.Device(1e20, 1e20, 1e20, 1.37**client / 2)
 
 
 class Maximum(fs.Merge):

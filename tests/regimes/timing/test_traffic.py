@@ -14,7 +14,7 @@ from tests.regimes.timing.test_clocks import TwoClustersWithServer
 from tests.support.tabular import config, dataset
 from tests.support.tiny_run import finish
 
-BYTE_PER_SECOND, FAST = 8e-6, 1e15
+BYTE_PER_SECOND, FAST = 8e-6, 1e20
 
 
 class OneSlowLink(fs.Devices):

@@ -59,7 +59,7 @@ def test_a_run_records_the_value_of_scikit_learn(names, name, options):
     assert last[name] == pytest.approx(score(labels[160:], outputs))
     by_site = [score(labels[160:][site::2], outputs[site::2]) for site in (0, 1)]
     assert last[f"{name}_own_mean"] == pytest.approx(np.mean(by_site))
-    assert from_json(config.json_text()).run_id == config.run_id
+    assert from_json(config.json_text(), metric=f"sklearn.metrics:{name}").run_id == config.run_id
 
 
 def test_held_out_samples_are_scored_on_the_same_class():
