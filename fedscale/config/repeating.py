@@ -86,7 +86,7 @@ def _references(settings: Settings, customs: Customs) -> dict[str, str]:
     """Return the value that selects each custom component of a run, by its key."""
     references = {}
     for slot in BASES:
-        code = settings.get(f"{slot}.code")
+        code = settings.get(f"{slot}.code", "")
         if is_code_hash(code):
             references[selector_key(slot)] = customs[code].reference if code in customs else ""
     return references

@@ -462,8 +462,10 @@ class Data(Part):
         """Read uncached data whose hash is given, if `split_sha256` may depend on its metadata."""
         options = self.read_options
         may_validate = options.layout or options.use_validation or self.name in in_memory.sources
-        may_change_split = may_validate or self.client_splits.test_client or options.group_by
-        may_change_split = may_change_split or self.validation or self.client_splits.local_test
+        holds_out = self.validation or self.client_splits.local_test
+        may_change_split = (
+            may_validate or holds_out or self.client_splits.test_client or options.group_by
+        )
         if not may_change_split or self.split_sha256 or stored_runs.is_restoring.get():
             return None
         # The data may be on another machine. Otherwise, `load` reports what is wrong with it.

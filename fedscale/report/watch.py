@@ -242,7 +242,7 @@ def _latest_progress(
     place: files.Place, groups: Sequence[_RunGroup], rounds: pd.DataFrame
 ) -> dict[str, LiveProgress]:
     """Return the latest round and training loss of each shown run, by run ID."""
-    latest = {}
+    latest: dict[str, LiveProgress] = {}
     for group in groups:
         run_ids = group.shown["run_id"].tolist()
         stored = rounds[rounds["run_id"].isin(run_ids)].groupby("run_id")[["round", "loss"]].last()

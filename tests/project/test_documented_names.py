@@ -25,7 +25,8 @@ PAGES = [
     *sorted(ROOT.glob("docs/reference/*.md")),
 ]
 USERS_SETTINGS = {"algorithm.api_token"} | {
-    f"metric.{option}" for option in ("average", "beta", "labels", "weights", "zero_division")
+    f"metric.{option}"
+    for option in ("average", "beta", "labels", "pos_label", "weights", "zero_division")
 }
 """Examples of the settings of a user's class or function, whose code the manual omits."""
 FILE_ENDINGS = "py|csv|json|md|npz|png|yaml|safetensors|parquet|tex|sh"

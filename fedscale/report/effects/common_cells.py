@@ -23,17 +23,18 @@ def with_common_cells(grids: Sequence[CompleteGrid]) -> list[CompleteGrid]:
     averaged: dict[CompleteGrid, dict[frozenset[str], _Values]] = {grid: {} for grid in grids}
     notes: dict[CompleteGrid, list[str]] = {grid: [] for grid in grids}
     for keys in dict.fromkeys(keys for grid in grids for keys in _terms(grid)):
+        key, *other_keys = keys
         rivals = [grid for grid in grids if grid.seeds and keys <= {*grid.settings}]
         groups = _comparable_groups(rivals, keys)
         for group in groups:
             for grid, values in _common_values(group, keys).items():
                 averaged[grid][keys] = values
-                if len(keys) == 1:
-                    notes[grid] += _omissions(grid, *keys, values)
-        if len(keys) == 1:
+                if not other_keys:
+                    notes[grid] += _omissions(grid, key, values)
+        if not other_keys:
             for group in groups[1:]:
                 for grid in group:
-                    notes[grid].append(_incomparable(*keys, groups[0][0]))
+                    notes[grid].append(_incomparable(key, groups[0][0]))
     return [
         replace(grid, averaged=averaged[grid], omitted=[*grid.omitted, *notes[grid]])
         for grid in grids

@@ -43,7 +43,7 @@ def phrases(
     """
     distinct_settings = []
     for row in runs.filter(_KEYS).drop_duplicates().to_dict("records"):
-        settings = {key: value for key, value in row.items() if pd.notna(value)}
+        settings = {str(key): value for key, value in row.items() if pd.notna(value)}
         for key in settings.keys() & {"backbone.name", "graph.name", "attack.name"}:
             settings[key] = _component_title(key, settings[key], name)
         distinct_settings.append(settings)

@@ -41,7 +41,7 @@ def _rows(sweep: current.StoredSweep, table: str) -> pd.DataFrame:
     rows = _final(board) if table == final_table.NAME else baselines.as_table(board, table)
     omitted = [*baselines.invalidated_runs(board), *sweep.runs["run_id"]]
     rows = rows[~rows["run_id"].isin(omitted)]
-    return rows.assign(**{current.COLUMN: current.CURRENT, STORED: True})
+    return rows.assign(**{current.COLUMN: current.CURRENT}).assign(**{STORED: True})
 
 
 def _final(board: baselines.Baselines) -> pd.DataFrame:

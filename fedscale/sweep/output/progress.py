@@ -119,7 +119,7 @@ class Display:
     def log_overview(self, describe_running: Callable[[], list[str]]) -> None:
         """Once a minute, add the sweep's progress and that of its running runs to the log."""
         is_log = self.notebook is None and not self.console.is_terminal
-        if not is_log or time.monotonic() - self._last_overview < LOG_INTERVAL_S:
+        if not is_log or time.monotonic() - self._last_overview <= LOG_INTERVAL_S:
             return
         self._log(self._format_progress())
         for line in describe_running():

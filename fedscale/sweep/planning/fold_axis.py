@@ -21,8 +21,8 @@ def on_all_folds(sweep: SweepSpec, request: Request, points: Sequence[Point]) ->
     sweep.axes = {**sweep.axes, FOLD: Axis(tuple(range(max(counts))))}
     repeated = []
     for point, count in zip(points, counts, strict=True):
-        by_fold = [{**point.overrides, FOLD: fold} for fold in range(count)] or [point.overrides]
-        repeated += [Point(point.method, overrides, point.label) for overrides in by_fold]
+        by_fold = [{**point.overrides, FOLD: fold} for fold in range(count)]
+        repeated += [Point(point.method, each, point.label) for each in by_fold] or [point]
     return repeated
 
 

@@ -79,7 +79,7 @@ def _class_copies(features: Mapping[str, np.ndarray], classes: np.ndarray) -> It
             continue
         is_known = ~np.isnan(values)
         versions = (values, classes), (values[is_known], classes[is_known])
-        if any(_is_one_to_one(*version, len(features)) for version in versions):
+        if any(_is_one_to_one(own, labels, len(features)) for own, labels in versions):
             yield name
 
 
