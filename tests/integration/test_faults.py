@@ -251,7 +251,8 @@ def test_sigint_before_the_first_run_stops_the_sweep(sweep):
 
 
 def test_search_resumes_identically_after_repeated_driver_kills(sweep, tmp_path):
-    flags = ["rounds=4", "--workers", "0", "--search", "optuna", "--num-samples"]
+    flags = ["rounds=4", "data.validation=0.25", "--workers", "0"]
+    flags += ["--search", "optuna", "--num-samples"]
     reference = SweepProcess(tmp_path / "reference")
     reference.run_inline(*flags, "4")
     for rounds in (2, 7):
