@@ -51,7 +51,6 @@ OURS = fs.Benchmark(
     },
     baselines=["local_only", "fedavg"],
     ranges={"local.lr": "0.0002..0.05:log"},
-    tuner="tpe",
 )
 
 
@@ -147,8 +146,15 @@ def test_repeating_the_command_trains_nothing_and_stores_the_same(stored_folder)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("old", "new"), [("local_only", "fedavg"), ("fedavg", "local_only")])
-def test_adding_one_baseline_stores_the_same_as_training_all(lab, stored_folder, old, new):
+def test_a_baseline_is_not_kept_without_the_search_whose_winner_it_tried(lab, stored_folder):
+    shutil.copytree(stored_folder / "results", "earlier")
+    store(".", f"{STORE} --methods local_only --results earlier")
+    assert "add them to --only" in store(".", f"{STORE} --only fedavg", expected=2)
+
+
+@pytest.mark.slow
+def test_adding_one_baseline_stores_the_same_as_training_all(lab, stored_folder):
+    old, new = "fedavg", "local_only"
     expected = lab.file.read_text()
     shutil.copytree(stored_folder / "results", "earlier")
     store(".", f"{STORE} --methods {old} --results earlier")
@@ -183,7 +189,9 @@ def test_ranges_under_a_name_apply_only_to_that_method(lab):
 
 @pytest.mark.slow
 def test_a_method_is_tuned_like_the_stored_baselines(lab):
-    Path("lab.py").write_text(LAB.replace('    tuner="tpe",\n', ""))
+    Path("lab.py").write_text(LAB.replace("ranges=", 'tuner="tpe", ranges='))
+    store(".", STORE)
+    Path("lab.py").write_text(LAB)
     status, output = command(f"sweep lab.py:Mine {OURS} --tune 2 --baselines stored --dry-run")
     assert status == 0 and "the tuner is tpe, as for the benchmark's stored baselines" in output
     assert "finalists" not in output and "unlike this sweep" not in output

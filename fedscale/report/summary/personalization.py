@@ -39,6 +39,8 @@ from fedscale.store.searches import baselines
 
 BASELINE = "local_only"
 """The method whose clients train alone."""
+_STORED_PRECISION = 1e-6
+"""The relative error of a stored baseline's scores, which are rounded to seven digits."""
 
 
 def with_local_test(records: pd.DataFrame) -> pd.DataFrame:
@@ -60,7 +62,9 @@ def client_scores(folder: files.Place, rounds: pd.DataFrame, keys: Sequence[str]
     finals = final_rounds(rounds).set_index("run_id")
     table = _final_client_scores(folder, finals["round"])
     partners = _local_only_partners(finals, keys)
-    return table.assign(gain=table["score"] - _scores_when_alone(table, partners))
+    alone = _scores_when_alone(table, partners)
+    is_tie = np.isclose(table["score"], alone, rtol=_STORED_PRECISION, atol=0)
+    return table.assign(gain=np.where(is_tie, 0.0, table["score"] - alone))
 
 
 def _scores_when_alone(table: pd.DataFrame, partners: dict[Hashable, Hashable]) -> np.ndarray:
