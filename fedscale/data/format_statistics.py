@@ -1,6 +1,7 @@
 """List the exact statistics of the training data that a model needs to preprocess new samples.
 
-They are a part of its input format; see `engine.problems.describe_dataset`.
+They are a part of its input format; see `engine.problems.describe_dataset`. Each field
+of that format is classified here, and one that is not counts as a statistic.
 """
 
 from __future__ import annotations
@@ -17,6 +18,55 @@ CLASS_NAMES = "the name of a rare class"
 _STANDARD_BLACKS = (0, -1)
 _STANDARD_WHITES = (1, *(2**bits - 1 for bits in range(8, 17)))
 
+_STATISTIC_FIELDS = {
+    "black_white",
+    "kept_range",  # It is either (0, 1) or `black_white`.
+    "mean_image",
+    "names",
+    "scale",
+    "unit",
+    "preprocessing.offsets",
+    "preprocessing.columns.categories",
+    "preprocessing.columns.offset",
+    "preprocessing.columns.origin",
+}
+"""The fields that `statistics` examines."""
+_REMOVED_FIELDS = {"client_names", "frozen_source", "preprocessing.columns.mean"}
+"""The fields whose private content `saved.private_file` removes."""
+_SCHEMA_FIELDS = {
+    PUBLIC,
+    "any_client_name",
+    "classes",
+    "grey",
+    "kinds",
+    "preprocessing",
+    "side",
+    "targets",
+    "trainings",
+    "vocabulary",
+    "preprocessing.columns",
+    "preprocessing.columns.date_format",
+    "preprocessing.columns.name",
+    "preprocessing.file",
+    "preprocessing.file.dates",
+    "preprocessing.file.decimal",
+    "preprocessing.file.numbered",
+    "preprocessing.file.revision",
+    "preprocessing.file.separator",
+    "preprocessing.inputs",
+    "preprocessing.layout",
+    "preprocessing.parts",
+    "preprocessing.sample",
+    "preprocessing.shift",
+    "preprocessing.shrink",
+    "preprocessing.stacked",
+    "preprocessing.targets",
+    "preprocessing.text",
+    "preprocessing.unrounded_images",
+}
+"""The fields that count as public: shapes, types, column names, file formats and settings."""
+CLASSIFIED_FIELDS = frozenset(_STATISTIC_FIELDS | _REMOVED_FIELDS | _SCHEMA_FIELDS)
+
 
 class Statistic(NamedTuple):
     """A value that was computed from the samples, and the way to train without it."""
@@ -29,6 +79,7 @@ class Statistic(NamedTuple):
 def statistics(input_format: Mapping[str, Any]) -> Iterator[Statistic]:
     """Yield the statistics without which a model cannot predict, or name its predictions."""
     preprocessing = json.loads(input_format.get("preprocessing") or "{}")
+    own_offset = "subtract a public constant from very large features"
     for column in preprocessing.get("columns", ()):
         if column["categories"] is not None:
             name = f"the categories of column {column['name']}"
@@ -36,6 +87,12 @@ def statistics(input_format: Mapping[str, Any]) -> Iterator[Statistic]:
         if column.get("origin") is not None:
             name = f"the earliest date in column {column['name']}"
             yield Statistic(name, "convert dates to numbers", column["origin"])
+        if column.get("offset"):
+            yield Statistic(
+                f"the rounded mean of column {column['name']}", own_offset, column["offset"]
+            )
+    if np.any(preprocessing.get("offsets", 0)):
+        yield Statistic("the rounded means of large features", own_offset, preprocessing["offsets"])
 
     own_scaling = "scale the features with public constants and set data.scale=none"
     if "scale" in input_format:
@@ -50,6 +107,24 @@ def statistics(input_format: Mapping[str, Any]) -> Iterator[Statistic]:
     if not _is_standard_range(*pixel_range):
         yield Statistic("the range of the pixels", "use pixels from 0 to 255", pixel_range)
     yield Statistic(CLASS_NAMES, "number the classes from 0", input_format.get("names", []))
+
+    for field, value in _fields(input_format):
+        if field not in CLASSIFIED_FIELDS:
+            yield Statistic(f"the unknown field {field}", "prepare the data without it", value)
+
+
+def _fields(input_format: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
+    """Yield the dotted name and the value of every field."""
+    preprocessing = json.loads(input_format.get("preprocessing") or "{}")
+    sections = [
+        ("", input_format),
+        ("preprocessing.", preprocessing),
+        ("preprocessing.file.", preprocessing.get("file", {})),
+        *(("preprocessing.columns.", column) for column in preprocessing.get("columns", ())),
+    ]
+    for prefix, section in sections:
+        for name, value in section.items():
+            yield prefix + name, value
 
 
 def shared_statistics(own: Mapping[str, Any], saved: Mapping[str, Any]) -> list[str]:

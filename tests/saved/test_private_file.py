@@ -53,7 +53,10 @@ def test_the_metadata_does_not_depend_on_the_samples(settings):
 
 DARK_IMAGES = np.random.default_rng(0).integers(17, size=(100, 8, 8), dtype="uint8")
 IMAGES = DARK_IMAGES * 15, np.arange(100) % 2
+TIMES = 1.7e9 + np.random.default_rng(0).uniform(0, 50, 100)
 REVEALING = {
+    "rounded mean of column time": (patients(time=TIMES), {"data.scale": "none"}),
+    "rounded means of large": ((TIMES[:, None] + [0, 1], IMAGES[1]), {"data.scale": "none"}),
     "categories of column condition": (patients(condition=CONDITIONS), {}),
     "earliest date in column born": (
         patients(born=pd.to_datetime(np.resize(["1950-01-02", "1960-03-04", "1970-05-06"], 100))),
@@ -153,3 +156,10 @@ def test_the_command_refuses_before_it_trains(capsys):
     assert not list(Path().rglob("*.parquet"))
     assert run_command(cli, [*command, "--public-statistics"]) == 0
     assert "kuru" in metadata()["samples"]
+
+
+def test_an_unclassified_field_is_not_saved():
+    run = train(patients())
+    run.samples["median"] = 3.5
+    with pytest.raises(fs.ConfigError, match="unknown field median"):
+        fs.save_model(run, FILE)
