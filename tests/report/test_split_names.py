@@ -57,3 +57,17 @@ def test_a_sweep_with_both_splits_names_that_of_each_row(tmp_path):
         "validation": "90.0",
     }
     assert summary.rows["difference"].isna().all()
+
+
+@pytest.mark.parametrize("key", ["data.validation", "data.local_test"])
+def test_effects_stay_within_a_split(tmp_path, key):
+    for seed in range(3):
+        for fraction, rate, score in [(0, 1, 0.5), (0, 2, 0.6), (0.2, 1, 0.7), (0.2, 2, 0.9)]:
+            changes = {key: float(fraction), "local.lr": float(rate)}
+            write(tmp_path, "s", "fedavg", seed, score, changes=changes)
+    with pytest.warns(UserWarning, match="cannot be compared"):
+        effects = fs.effects(tmp_path / "s")
+    assert effects["setting"].tolist() == ["local.lr", "local.lr"]
+    assert dict(zip(effects[key], effects["effect"], strict=True)) == pytest.approx(
+        {0: 0.1, 0.2: 0.2}
+    )

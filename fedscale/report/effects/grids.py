@@ -128,11 +128,12 @@ class CompleteGrid:
 
 
 def find(summary: SweepSummary, runs: pd.DataFrame) -> Iterator[CompleteGrid]:
-    """Yield a grid for each method, task, dataset and number of folds in which a setting varies."""
+    """Yield a grid for each method, task, dataset, split and fold count with varied settings."""
     rows = summary.rows[~summary.rows["reference"]]
     dataset_keys = ["data.name", "data.sha256", FOLDS]
     facts = runs.reindex(columns=["run_id", *dataset_keys, trials.COLUMN])
-    facts = facts.assign(metric=scores.metric_names(runs)).set_index("run_id")
+    facts = facts.assign(metric=scores.metric_names(runs), split=scores.split_names(runs))
+    facts = facts.set_index("run_id")
     first_runs = [summary.cells[row].runs[0].run_id for row in rows.index]
     facts = facts.loc[first_runs].set_axis(rows.index).assign(name=rows["name"])
     selector_keys = [
@@ -144,7 +145,7 @@ def find(summary: SweepSummary, runs: pd.DataFrame) -> Iterator[CompleteGrid]:
     )
     settings = rows[summary.swept_keys].astype(object)
     settings = settings.where(settings.notna(), None)
-    problems = facts.groupby(["name", "metric", *dataset_keys], dropna=False)
+    problems = facts.groupby(["name", "metric", "split", *dataset_keys], dropna=False)
     for (name, metric, *_), group in problems:
         own = settings.loc[group.index]
         varying = _varying(own)
