@@ -216,7 +216,9 @@ def annotated_table(
     by_row = identities.reset_index(drop=True).astype(object).join(notes).drop_duplicates(keys)
     by_target = table[keys].astype(object).merge(by_row, how="left", on=keys)
     table = table.join(by_target[notes.columns])
-    return times_table(table, keys, evidence.runs, MAX_ROWS, summary.is_effort_measured)
+    return times_table(
+        table, keys, evidence.runs, MAX_ROWS, summary.is_effort_measured, summary.paper_wording
+    )
 
 
 def time_curve(rounds: pd.DataFrame, options: ReportOptions = DEFAULTS) -> PageFigure:

@@ -8,6 +8,7 @@ from typing import Any
 import pandas as pd
 
 from fedscale.core.folds import FOLD
+from fedscale.report.notes.footnotes import paper_wording
 from fedscale.report.summary import note_columns
 from fedscale.report.table.cells import reached_note
 from fedscale.report.table.model import Cell, TextTable
@@ -33,6 +34,7 @@ def times_table(
     runs: pd.DataFrame,
     max_rows: int,
     is_effort_measured: bool = True,
+    caveat_wording: Mapping[str, str] | None = None,
 ) -> TextTable:
     """Return a table with a row for each configuration, and a column for each target.
 
@@ -43,6 +45,7 @@ def times_table(
         runs: The sweep's runs, which tell its metric and whether it has folds.
         max_rows: The number of configurations after which the table ends.
         is_effort_measured: Whether the footnotes on unequal effort rest on measurements.
+        caveat_wording: How a paper words the rows' caveats.
     """
     score = scores.primary_metrics(runs)[0]
     settings = [key for key in keys if key != "name"]
@@ -68,6 +71,7 @@ def times_table(
         rows=rows,
         caption=caption,
         notes=footnotes,
+        paper_wording={**(caveat_wording or {}), **paper_wording(footnotes)},
         title=f"Simulated seconds to a target {scores.title(score)}",
         left_aligned=[0],
         data=times,

@@ -8,6 +8,8 @@ import fedscale as fs
 from fedscale.report import simulated_time
 from fedscale.report.dispatch import report_of
 from fedscale.report.html import html_report
+from fedscale.report.notes import evidence
+from fedscale.report.options import DEFAULTS
 from fedscale.report.table.typesetting import for_terminal
 from fedscale.report.times_table import keys_of, times_table
 from tests.regimes.timing.support import three
@@ -38,6 +40,17 @@ def test_table_and_curve_follow_each_seed(results):
     assert [*map(str, cells)] == ["fedavg", "16.5 ± 7.8 (2 of 3)", "–"]
     (line,) = simulated_time.time_curve(rounds).axes[0].lines
     assert line.get_xydata().ravel() == pytest.approx([11, 50, 22, 75])
+
+
+def test_a_paper_gets_the_caveats_without_their_remedies(results, monkeypatch):
+    caveat = "Times may be too long; more clients shorten them."
+    monkeypatch.setattr(
+        evidence, "CHECKS", [lambda found: dict.fromkeys(found.runs["run_id"], caveat)]
+    )
+    found = evidence.Evidence(fs.load(results / "tiny"), fs.load(results / "tiny", "runs"))
+    table = simulated_time.annotated_table(found, DEFAULTS)
+    assert table.printed().notes == [f"‡ {caveat}"]
+    assert table.for_paper().printed().notes == ["‡ Times may be too long."]
 
 
 @pytest.mark.slow
