@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from fedscale.config.batch_norm import may_train_batch_norm
+from fedscale.config.client_fit import with_client_fit
 from fedscale.core.introspection.classes import is_builtin_class
 from fedscale.core.part import Part, declaring_class
 from fedscale.data.partition.narrow_folds import has_narrow_folds
@@ -28,7 +29,7 @@ _HOOK = "_run_defaults"
 
 def with_run_defaults(parts: _Parts) -> dict[str, Any]:
     """Return the components with the defaults that suit this run, where the user has set none."""
-    suited = dict(parts)
+    suited = {**parts, "data": with_client_fit(parts)}
     for key, value in run_defaults(parts).items():
         slot, _, name = key.partition(".")
         part = suited[slot]

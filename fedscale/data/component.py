@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, NamedTuple
 import numpy as np
 from pydantic import BeforeValidator, Field, model_validator
 
-from fedscale.core import seeds
+from fedscale.core import seeds, split_marks
 from fedscale.core.containers.mappings import without
 from fedscale.core.introspection.signatures import own_annotations
 from fedscale.core.part import Part, RunSettings
@@ -256,7 +256,8 @@ class Data(Part):
     split_sha256: Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")] = ""
     """Hash of a custom dataset's samples if the run's held-out sets are not plain draws: it uses
     the dataset's validation set, keeps related samples together, exchanges groups to validate on
-    every class, or holds out a `test_client`. Computed automatically."""
+    every class, holds out a `test_client`, or fits its scaling without the samples that clients
+    hold out. Computed automatically."""
 
     # 2. What the settings describe. The first properties collect related settings in small objects.
 
@@ -321,11 +322,20 @@ class Data(Part):
         if not self.split_sha256:
             return False
         drawn = self._whole_clients_hash, self._repaired_validation_hash, self._kept_apart_hash
-        return self.split_sha256 not in drawn
+        return self.split_sha256 not in (*drawn, self._client_fit_hash)
+
+    @property
+    def _fits_to_clients(self) -> bool:
+        """Whether means and scales are fitted after the clients have held out samples."""
+        return bool(self.split_sha256) and self.split_sha256 == self._client_fit_hash
+
+    @property
+    def _client_fit_hash(self) -> str:
+        return split_marks.split_hash(self.sha256, split_marks.CLIENT_FIT)
 
     @property
     def _kept_apart_hash(self) -> str:
-        return hashing.hash_text(f"{self.sha256} held-out samples are kept apart")
+        return split_marks.split_hash(self.sha256, split_marks.KEPT_APART)
 
     @property
     def _repaired_validation_hash(self) -> str:
@@ -733,7 +743,8 @@ class Data(Part):
         draws_validation_set = self._global_validation and not self._uses_validation_files
         if self._fold.folds or self.client_splits.test_client or draws_validation_set:
             dataset = with_training_means(dataset)
-        dataset = replace(dataset, _is_missing=None)
+        if not self._fits_to_clients:
+            dataset = replace(dataset, _is_missing=None)
         if not self.client_splits.local_test:
             dataset = with_overlap_warnings(dataset, test)
         dataset = self.client_shift.apply_to_test_set(dataset)

@@ -25,6 +25,7 @@ from fedscale.data.custom import loading
 from fedscale.data.format_statistics import PUBLIC, shared_statistics
 from fedscale.data.partition import client_splits, partitioning
 from fedscale.data.saved_format import InputFormat, check_target_scale, conform, without_outputs
+from fedscale.engine import client_fit
 from fedscale.engine.public_data import load_public_dataset
 from fedscale.engine.warm_start.inherited_weights import (
     for_seed,
@@ -73,6 +74,7 @@ def load_problem(
         ConfigError: the data, weights or privacy key are unavailable, or unsuitable for the task.
     """
     problem = _load_data_and_weights(run, saved_weights, input_format)
+    problem = replace(problem, dataset=client_fit.with_fitted_targets(run, problem.dataset))
     is_finished = input_format is not None
     if is_finished or not (run.privacy and run.privacy.sha256):
         return problem
@@ -115,6 +117,7 @@ def _load_in_format(run: RunConfig, input_format: InputFormat) -> Problem:
     except (catalogue.DataUnavailableError, WeightsUnavailableError, UnknownModelError) as error:
         raise ConfigError(str(error)) from None
     try:
+        dataset = client_fit.with_fitted_inputs(run, dataset)
         # The backbone converts the samples to the form that it needs, for example by tokenizing.
         # `note` is a message about this conversion for the user, or "".
         dataset, note = run.backbone.read(run, dataset)
@@ -231,6 +234,7 @@ def problem_key(run: RunConfig) -> tuple[Any, ...]:
         data.sha256 or data.name,
         data.read_options,
         data.split_sha256,
+        client_fit.cache_key(run),
         data._fold,
         data.scale,
         public_data_key,

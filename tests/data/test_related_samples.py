@@ -160,7 +160,7 @@ def ordinary_tables():
 def test_an_ordinary_table_is_split_at_random_without_a_warning(data):
     labels = data[1] if isinstance(data, tuple) else data.label.to_numpy()
     assert np.array_equal(divide(data)[-1], np.flatnonzero(hold_out(labels)))
-    assert not configure(data, DRAWS[2]).data.split_sha256
+    assert not configure(data, DRAWS[2] | {"data.scale": "none"}).data.split_sha256
 
 
 def test_an_id_that_cannot_be_kept_together_as_well_is_reported():

@@ -1,7 +1,7 @@
 """Fit a table's encoding again to the rows that remain for training after a run has held some out.
 
-A table is encoded once, when it is read. A fold, a validation set or a test client then takes rows
-that the encoding has seen.
+A table is encoded once, when it is read. A fold, a validation set, a test client or the clients'
+own held-out sets then take rows that the encoding has seen.
 """
 
 from __future__ import annotations
@@ -43,6 +43,34 @@ def with_training_means(dataset: Dataset) -> Dataset:
         position += 1
     imputed = dataset._with_splits(images=(features,))
     return replace(imputed, preprocessing=json.dumps(settings))
+
+
+def with_inputs_fitted_to(dataset: Dataset, indices: np.ndarray, scale: str) -> Dataset:
+    """Impute and scale all samples with the statistics of the training samples `indices`.
+
+    `scale` is the value of `data.scale`.
+    """
+    unscaled = replace(dataset.train.at(indices), scale=None)
+    fitted = with_training_means(replace(dataset, train=unscaled))
+    if dataset._is_missing is not None:
+        dataset = dataset._with_splits(images=fitted.train.images)
+    if scale in ("standard", "center"):
+        fitted = fitted.standardised() if scale == "standard" else fitted._centered()
+        dataset = dataset._with_splits(scale=fitted.train.scale)
+    return replace(
+        dataset,
+        preprocessing=fitted.preprocessing,
+        _mean_image=fitted._mean_image,
+        _is_missing=None,
+    )
+
+
+def with_targets_fitted_to(dataset: Dataset, indices: np.ndarray) -> Dataset:
+    """Standardize regression targets with the statistics of the training samples `indices`."""
+    assert dataset.train.targets is not None
+    targets = dataset.train.targets[indices]
+    std = np.where(np.ptp(targets, axis=0) > 0, targets.std(axis=0), 1.0)
+    return replace(dataset, _target_scale=[targets.mean(axis=0).tolist(), std.tolist()])
 
 
 def with_training_categories(dataset: Dataset) -> Dataset:

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
+from fedscale.core import split_marks
 from fedscale.core.credentials import without_credentials
 from fedscale.store.history.versions import Version
 
@@ -65,7 +66,9 @@ def of_settings(settings: Mapping[str, Any]) -> Iterator[Version]:
 def _is_file_hash(key: str, location: str, settings: Mapping[str, Any]) -> bool:
     """Return whether a hash changes only if the content at `location` does."""
     if key == VALIDATION_FILES:
-        return bool(settings.get("data.layout") or settings.get("data.use_validation"))
+        may_have_files = settings.get("data.layout") or settings.get("data.use_validation")
+        is_mark = split_marks.is_mark(str(settings[key]), str(settings.get(DATA)))
+        return bool(may_have_files) and not is_mark
     if key == "backbone.sha256":
         return location != "pretrained"
     return location != "synthetic" and not location.startswith("arrays:")
