@@ -133,7 +133,7 @@ ONLY_FOR: dict[str, tuple[str, ...]] = {
     "backbone.gradient_checkpointing": (),
     "backbone.keep_classifier": (),
     "backbone.template": (),
-    "privacy.calibration": ("dp_sgd",),
+    "privacy.calibration": ("dp_sgd", "gaussian"),
     "regime.clients_per_round": ("gossip", "server"),
     "regime.mix_after": ("cstc", "gossip", "pdfl", "sdfl", "ssdfl", "stc", "tthf"),
     "server.follow_schedule": ("sgd",),

@@ -16,8 +16,8 @@ from fedscale.core.part import Positive, RunSettings, Step
 from fedscale.local.poisson import PoissonSampling
 from fedscale.regimes.base import cohort_size
 from fedscale.updates import accounting, dp_sgd_checks
-from fedscale.updates.privacy import Privacy, count_releases
-from fedscale.updates.training_rounds import rounds_per_client
+from fedscale.updates.privacy import Privacy
+from fedscale.updates.training_rounds import count_releases, rounds_per_client
 from fedscale.updates.transform import Hooks, Outgoing
 
 

@@ -27,7 +27,7 @@ from fedscale.core.payload import Payload
 from fedscale.core.steps.mixing import SparseVector
 from fedscale.core.vectors import flatten, unflatten
 from fedscale.data import stored_runs
-from fedscale.regimes.base import Regime, cohort_size
+from fedscale.regimes.base import cohort_size
 from fedscale.regimes.server import Server
 from fedscale.updates import accounting
 from fedscale.updates.guarantee import (
@@ -39,6 +39,7 @@ from fedscale.updates.guarantee import (
 from fedscale.updates.leaks import require_fixed_personalized_layers, require_protected_message
 from fedscale.updates.mechanism import Mechanism, clip_to_norm, draw_noise, l2_norm
 from fedscale.updates.public_datasets import is_public
+from fedscale.updates.training_rounds import count_releases, most_trainings, release_bounds
 from fedscale.updates.transform import Hooks, Outgoing, UpdateTransform, parameters, statistics
 
 # These are the texts of warnings.
@@ -112,7 +113,7 @@ class Privacy(UpdateTransform):
         if not (noise_multiplier := self.multiplier(run)):
             return math.nan
         sampling_rate = self.sampling_rate(run)
-        num_releases = count_releases(run, round)  # how often noisy results have left a client
+        num_releases = self._max_releases(run, round)  # how often noisy results have left a client
         return accounting.spent_epsilon(noise_multiplier, sampling_rate, num_releases, self.delta)
 
     def multiplier(self, run: RunSettings) -> float:
@@ -124,7 +125,7 @@ class Privacy(UpdateTransform):
             return self.noise
         sampling_rate = self.sampling_rate(run)
         total_rounds = run.regime.total(run)
-        num_releases = count_releases(run, total_rounds)
+        num_releases = self._max_releases(run, total_rounds)
         return accounting.calibrate_noise(self.epsilon, sampling_rate, num_releases, self.delta)
 
     def is_central(self, run: RunSettings) -> bool:
@@ -185,6 +186,10 @@ class Privacy(UpdateTransform):
         if self.statistics_clip and not run.trains:
             return {"clip": "clients send only feature statistics"}
         return {}
+
+    def _max_releases(self, run: RunSettings, round: int) -> int:
+        """Return the number of releases for which a client is charged by the end of `round`."""
+        return count_releases(run, round)
 
     def _expected_cohort(self, run: RunSettings) -> float:
         """Return the expected number of clients that Poisson sampling selects in a round."""
@@ -384,7 +389,7 @@ class Privacy(UpdateTransform):
             variance_reduction = self._expected_cohort(run) ** 2
         else:  # The clients' independent draws are averaged.
             variance_reduction = cohort_size(run)
-        training_rounds, _ = _release_bounds(run, run.regime.total(run))
+        training_rounds, _ = release_bounds(run, run.regime.total(run))
         return self._update_multiplier(run) * math.sqrt(
             parameter_count / (variance_reduction * max(1, training_rounds))
         )
@@ -493,28 +498,36 @@ class GaussianPrivacy(Privacy):
 
     key: ClassVar[str] = "gaussian"
 
+    calibration: Literal["all_rounds", "sampled_rounds"] = "sampled_rounds"
+    """The rounds over which the clients' own noise spends `epsilon`: those of the client that is
+    sampled most often, or all, which adds needless noise."""
 
-def count_releases(run: RunSettings, round: int) -> int:
-    """Return the number of noisy releases of a client's data by the end of `round`.
+    def ignored_settings(self, run: RunSettings) -> dict[str, str]:
+        """Return the unused clipping norms, and `calibration` where it makes no difference."""
+        ignored = super().ignored_settings(run)
+        if not self._can_count_sampled_rounds(run):
+            ignored["calibration"] = (
+                "it needs a privacy.epsilon, and clients that a built-in protocol samples and that "
+                "add their own noise to their updates"
+            )
+        return ignored
 
-    The privacy accountant composes this many Gaussian mechanisms. Each local training and each
-    computation of feature statistics is one release; averaging noisy models costs no privacy. A
-    custom communication protocol is assumed to use the data in every round.
-    """
-    training_rounds, statistics_rounds = _release_bounds(run, round)
-    num_updates = training_rounds if run.trains else 0  # Some methods do not train at all.
-    # Clients send feature statistics only if the classifier head is fitted from them.
-    num_statistics = statistics_rounds if run.head.from_statistics else 0
-    return int(num_updates + num_statistics)
+    def _can_count_sampled_rounds(self, run: RunSettings) -> bool:
+        """Return whether a budget is spent on updates in rounds that are known in advance."""
+        if not self.epsilon or self.is_central(run) or run.head.from_statistics:
+            return False
+        is_built_in = not (self.origin or run.regime.origin)
+        return is_built_in and cohort_size(run) < run.data.clients
 
+    def _max_releases(self, run: RunSettings, round: int) -> int:
+        if self.calibration == "sampled_rounds" and self._can_count_sampled_rounds(run):
+            return most_trainings(run, round)
+        return super()._max_releases(run, round)
 
-def _release_bounds(run: RunSettings, round: int) -> tuple[int, int]:
-    """Return upper bounds on the (training rounds, feature-statistics rounds) up to `round`."""
-    protocol: Any = run.regime  # The communication protocol plans the rounds, and counts them.
-    # `custom_hooks` returns those of the named methods that a user's subclass overrides.
-    plans_own_rounds = custom_hooks(protocol, "steps", "_cohort_step")
-    if plans_own_rounds:
-        # The counts that such a subclass inherits from a built-in protocol may be too low. The base
-        # class `Regime` is asked instead. It returns (round, round), which is always safe.
-        return Regime._releases(protocol, run, round)
-    return protocol._releases(run, round)
+    def _for_run(self, run: RunSettings) -> Privacy:
+        """Choose the default calibration too. A run in which it has no effect keeps its ID."""
+        privacy = super()._for_run(run)
+        if "calibration" in self.model_fields_set:
+            return privacy
+        calibration = "sampled_rounds" if self._can_count_sampled_rounds(run) else "all_rounds"
+        return privacy._with_derived(calibration=calibration)

@@ -227,6 +227,7 @@ COMPANIONS = {
 SAME_RUN_ID = {
     "algorithm.own_best_round": "it is the default with early stopping",
     "privacy.name=gaussian": "it is the default mechanism",
+    "gaussian privacy.calibration": "`all_rounds` is the default if the server adds the noise",
     "privacy.randomness=seed": "built-in datasets use the seed by default",
     "warm_start.name=saved": "`warm_start.path` already selects it",
     "data.exact_labels": "the data's hash tells whether any labels are merged",

@@ -157,6 +157,7 @@ NEEDS = {
         name: {"backbone.name": "mlp", "backbone.train": "lora"}
         for name in ("products", "standard", "hetlora")
     },
+    "gaussian": {"privacy.mode": "local", "regime.participation": 0.5},
     "csv": {"devices.file": "slow.csv"},
     "edge_list": {"graph.file": "ring.txt"},
     **{name: {"diagnostics": True} for name in ("cstc", "sdfl", "pdfl", "stc")},

@@ -19,7 +19,7 @@ from fedscale.local import optimizers
 from fedscale.regimes.graphs import mixing
 from fedscale.regimes.ssdfl import formation
 from fedscale.regimes.ssdfl.cycles import SDFL
-from fedscale.updates.privacy import count_releases
+from fedscale.updates.training_rounds import count_releases
 from tests.support import tabular
 from tests.support.tiny_run import finish
 

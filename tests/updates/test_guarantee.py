@@ -17,7 +17,7 @@ from fedscale.regimes.gossip import Gossip
 from fedscale.regimes.push_sum import PushSum
 from fedscale.regimes.server import Server
 from fedscale.regimes.ssdfl.cycles import SDFL
-from fedscale.updates.privacy import count_releases
+from fedscale.updates.training_rounds import count_releases
 from tests.support import tabular
 from tests.support.corrections import faults
 from tests.updates.support import change, column, train

@@ -7,7 +7,7 @@ from opacus.accountants import RDPAccountant
 
 import fedscale as fs
 from fedscale.store.parquet import packs
-from fedscale.updates.privacy import count_releases
+from fedscale.updates.training_rounds import count_releases
 from tests.support import tabular, tiny_run
 from tests.sweep.test_extend_rounds import ready
 from tests.updates.support import change, column, local_updates, start, train

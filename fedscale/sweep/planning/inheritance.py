@@ -80,7 +80,12 @@ def _unstated_privacy_settings(winner: Mapping[str, Any]) -> Iterator[str]:
     if winner.get("privacy.calibration") == "all_rounds":
         participation = winner.get("regime.participation", 1)
         samples_clients = participation < 1 or winner.get("regime.clients_per_round")
-        if not (samples_clients and winner.get("privacy.epsilon")):
+        is_client_level = winner.get("privacy.name") != "dp_sgd"
+        has_trusted_server = (
+            winner.get("regime.name") == "server" and winner.get("privacy.mode") == "auto"
+        )
+        is_central = is_client_level and has_trusted_server
+        if is_central or not (samples_clients and winner.get("privacy.epsilon")):
             yield "privacy.calibration"
 
 
