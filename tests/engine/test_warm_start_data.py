@@ -108,7 +108,10 @@ def test_the_same_columns_get_the_saved_means(missing):
 
 @pytest.mark.slow
 def test_regression_keeps_the_scale_of_its_targets():
-    old, new, test = (table(seed).assign(label=lambda rows: rows.age * 2) for seed in (0, 30, 9))
+    def label(rows):  # A multiple of one column would be left out as a copy of the label.
+        return rows.age * 2 + 5 * (rows.blood == "A")
+
+    old, new, test = (table(seed).assign(label=label) for seed in (0, 30, 9))
     saved = train(old, results="saved")
     run = train((new, test), START)
     expected = fs.load_model(saved)(test).numpy()
