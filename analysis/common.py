@@ -16,7 +16,7 @@ import pandas as pd
 import fedscale as fs
 from fedscale.report import dispatch, tables
 from fedscale.report.notes import lost_runs
-from fedscale.report.values import components, rank, scores
+from fedscale.report.values import components, rank, replaced, scores
 from fedscale.report.values.view import SweepView
 from fedscale.store.parquet import store
 
@@ -46,13 +46,18 @@ def completed_rows(view: SweepView, table: str) -> tuple[pd.DataFrame, list[str]
     """Return what `load_completed` does, for a sweep that is already loaded."""
     rows = fs.load(view.folder, table, {"status": "completed", "reference": [False, True]})
     rows = rows[rows["run_id"].isin(_counted_runs(view))].reset_index(drop=True)
-    rows = rows.assign(name=tables.run_names(rows), metric=scores.metric_names(rows))
+    rows = rows.assign(name=_names(view, rows), metric=scores.metric_names(rows))
     if table in ("rounds", "final"):
         rows = _with_score(view, rows)
     keys = [key for key in view.summary.swept_keys if key in rows]
     if "scale" in rows and rows["scale"].nunique() > 1:
         keys.append("scale")
     return rows, ["metric", "name", *keys]
+
+
+def _names(view: SweepView, rows: pd.DataFrame) -> pd.Series:
+    """Return each row's label or method, marked if the method's update rule was replaced."""
+    return tables.run_names(rows).replace(replaced.labels(view.runs))
 
 
 def _counted_runs(view: SweepView) -> list[str]:
@@ -76,14 +81,14 @@ def _with_score(view: SweepView, rows: pd.DataFrame) -> pd.DataFrame:
 def lost_rows(view: SweepView) -> pd.DataFrame:
     """Return the failed and diverged runs, with the columns that `completed_rows` adds."""
     rows = view.runs[view.runs["status"].isin(rank.LOST)].reset_index(drop=True)
-    rows = rows.assign(name=tables.run_names(rows), metric=scores.metric_names(rows))
+    rows = rows.assign(name=_names(view, rows), metric=scores.metric_names(rows))
     return _with_score(view, rows)
 
 
 def as_grid_points(view: SweepView, rows: pd.DataFrame) -> pd.DataFrame:
     """Count a reference that is also a point of the grid as that point, named by its method."""
     rows = view.as_swept(rows)
-    return rows.assign(name=tables.run_names(rows))
+    return rows.assign(name=_names(view, rows))
 
 
 def setting_values(table: pd.DataFrame, key: str) -> pd.Series:

@@ -172,7 +172,7 @@ def _save_folds(results: files.Place, sweep: str, view: SweepView) -> list[str]:
     rows = view.to_frame(by_fold=True)
     name = f"{sweep}_by_fold.csv"
     print(f"one row per fold: {name}, or table(by_fold=True) in Python")
-    text = csv_text(rows)
+    text = csv_text(legends.with_replaced_marked(rows))
     paths = [files.write_bytes(scales.figures_folder(results, view.options), name, text.encode())]
     if fold_means := fold_means_table.table(results, sweep, view.summary.swept_keys, view.options):
         paths += save_text_table(results, f"{sweep}_fold_means", fold_means, view.options)

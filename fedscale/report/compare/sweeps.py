@@ -206,8 +206,9 @@ def load(
     # The legend covers all runs, so that a method keeps its colour when others are left out.
     all_runs = [*stored_runs, *runs]
     methods = [{"method": run.settings["method"], "label": run.row["label"]} for run in all_runs]
-    short_names = legends.short_component_names(pd.DataFrame([run.settings for run in runs]))
-    legend = legends.combined(folders, pd.DataFrame(methods))._replace(parts=short_names)
+    shown = pd.DataFrame([run.settings for run in runs])
+    short_names = legends.short_component_names(shown)
+    legend = legends.combined(folders, pd.DataFrame(methods), shown)._replace(parts=short_names)
     objectives = [*map(objective.read, folders)]
     adaptive_comparisons = sum(map(_adaptive_comparisons, views))
     declared_order: dict[str, list[str]] = {}

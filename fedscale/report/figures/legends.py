@@ -23,7 +23,8 @@ from matplotlib.colors import is_color_like
 from fedscale.config import ConfigError
 from fedscale.core.containers.context import set_temporarily
 from fedscale.report.compare import citations
-from fedscale.report.values import order
+from fedscale.report.values import order, replaced
+from fedscale.store import current
 from fedscale.store.history import revisions
 from fedscale.store.io import files
 from fedscale.store.searches import baselines as baselines_file
@@ -47,6 +48,8 @@ class Legend(NamedTuple):
     """The methods and references, in the order of their legend entries."""
     color_order: Sequence[str] = ()
     """The same names, with the references and stored baselines last."""
+    replaced: Mapping[str, str] = {}
+    """The default labels of the methods whose update rule was replaced."""
 
 
 AS_RECORDED = Legend()
@@ -82,6 +85,13 @@ def printed(entry: str) -> str:
     return entry if has_label else citations.method_title(method) + entry.removeprefix(method)
 
 
+def with_replaced_marked(table: pd.DataFrame) -> pd.DataFrame:
+    """Return a table for a CSV file, which keeps stored names unless a rule was replaced."""
+    labels = current_legend.get().replaced
+    columns = table.filter(["name", "method"]) if labels else ()
+    return table.assign(**{str(key): table[key].astype(object).replace(labels) for key in columns})
+
+
 def position(entry: str) -> int:
     """Return the sort key of a legend entry. Entries that name no method come first."""
     method = method_of(entry)
@@ -104,7 +114,10 @@ def use_legend(place: files.Place, runs: pd.DataFrame) -> Iterator[None]:
 
     `place` is the sweep's results folder and `runs` is its table of runs.
     """
-    legend = combined([place], runs)
+    shown = runs
+    if current.COLUMN not in runs and replaced.has_any(runs):  # Tables may leave out some runs.
+        shown = current.StoredSweep(place).in_tables
+    legend = combined([place], runs, shown)
     # Results that come with a benchmark are marked, because this sweep did not train them.
     baselines = baselines_file.read(place, with_runs=False)
     methods = baselines.scores if baselines else ()  # The keys of `scores` are the methods' names.
@@ -113,9 +126,13 @@ def use_legend(place: files.Place, runs: pd.DataFrame) -> Iterator[None]:
         yield
 
 
-def combined(places: Iterable[files.Place], runs: pd.DataFrame) -> Legend:
-    """Return the display names and colours of the sweeps in `places`; later sweeps win."""
-    labels: dict[str, str] = {}
+def combined(places: Iterable[files.Place], runs: pd.DataFrame, shown: pd.DataFrame) -> Legend:
+    """Return the display names and colours of the sweeps in `places`; later sweeps win.
+
+    `shown` has the settings of those runs that the view shows.
+    """
+    replaced_labels = replaced.labels(shown)
+    labels = dict(replaced_labels)
     colors: dict[str, str] = {}
     known = [*citations.METHODS]
     stored: set[str] = set()
@@ -132,7 +149,9 @@ def combined(places: Iterable[files.Place], runs: pd.DataFrame) -> Legend:
     present = {*names.loc[~is_reference, "method"].dropna(), *references, *stored}
     methods = [method for method in dict.fromkeys([*known, *sorted(present)]) if method in present]
     color_order = sorted(methods, key=lambda method: (method in stored, method in references))
-    return Legend(labels, colors, short_component_names(runs), methods, color_order)
+    return Legend(
+        labels, colors, short_component_names(runs), methods, color_order, replaced_labels
+    )
 
 
 def check(colors: Mapping[str, str]) -> None:

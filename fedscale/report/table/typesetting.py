@@ -11,6 +11,7 @@ from rich.table import Table
 from rich.text import Text
 
 from fedscale.report.escaping import csv_text
+from fedscale.report.figures import legends
 from fedscale.report.table.markup import to_markdown, to_text
 from fedscale.report.table.model import ROW_CAVEATS, SEPARATOR, TABLE_CAVEATS, Cell, TextTable
 
@@ -132,7 +133,7 @@ def csv(table: TextTable) -> str:
         frame[ROW_CAVEATS] = row_caveats
     if table.caveats:
         frame[TABLE_CAVEATS] = to_text(" ".join(table.caveats))
-    return csv_text(frame)
+    return csv_text(legends.with_replaced_marked(frame))
 
 
 def text_frame(table: TextTable) -> pd.DataFrame:

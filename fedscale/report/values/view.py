@@ -15,7 +15,7 @@ from fedscale.report.options import DEFAULTS, ReportOptions
 from fedscale.report.search import tuning
 from fedscale.report.summary import ranking
 from fedscale.report.summary.model import SweepSummary
-from fedscale.report.values import cross_validation, objective, order, roles
+from fedscale.report.values import cross_validation, objective, order, replaced, roles
 from fedscale.store.io import files
 
 
@@ -132,7 +132,11 @@ class SweepView:
         summary = tuning.full_summary(
             self.folder, self.rounds, self.runs, self.options, self.swept_keys, by_fold=by_fold
         )
-        return summary.rows
+        rows = summary.rows
+        if labels := replaced.labels(self.runs):
+            rows = rows.copy()
+            rows.insert(1, "shown_as", rows["name"].astype(object).replace(labels))
+        return rows
 
     def ranked(self, summary: SweepSummary) -> SweepSummary:
         """Sort some or all rows of the summary for display, with the best of each group first."""
