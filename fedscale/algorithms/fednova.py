@@ -28,9 +28,8 @@ class FedNova(fs.Algorithm):
     def client_update(self, client: fs.Client, message: dict[str, Any]) -> dict[str, Any]:
         """Train, and report aᵢ. With momentum ρ, a gradient that acts k times counts Σⱼ ρʲ."""
         steps = client.train(client.model).steps
-        rho = client.config.optimizer.momentum
-        # This is the closed form of Σₖ (1 − ρᵏ) / (1 − ρ) for k = 1, …, steps.
-        effective = (steps - rho * (1 - rho**steps) / (1 - rho)) / (1 - rho)
+        # With ordinary momentum, this is Σₖ (1 − ρᵏ) / (1 − ρ) for k = 1, …, steps.
+        effective = float(client.config.optimizer.effective_steps(steps))
         return {"model": client.model.state_dict(), "steps": effective}
 
     @torch.no_grad()

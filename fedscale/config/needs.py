@@ -26,10 +26,20 @@ def check_needs(parts: Sequence[Part]) -> None:
     offered = {capability for part in parts for capability in part.offers}
     for part in parts:
         if missing := sorted(set(type(part).needs) - offered):
+            required = _required_settings(missing, parts)
+            if optimizer := _optimizer_to_replace(required, parts):
+                required += f", and does not work with {optimizer.as_setting}"
             raise ValueError(
-                f"{part.as_setting}: needs {_required_settings(missing, parts)}; change the "
-                f"configuration accordingly, or {_advice_to_replace(part)}"
+                f"{part.as_setting}: needs {required}; change the configuration accordingly, or "
+                f"{_advice_to_replace(part)}"
             )
+
+
+def _optimizer_to_replace(required: str, parts: Sequence[Part]) -> Part | None:
+    """Return the run's optimizer if the `required` settings choose another one."""
+    if "optimizer.name=" not in required:
+        return None
+    return next((part for part in parts if part.slot == "optimizer"), None)
 
 
 def _required_settings(missing: Sequence[str], parts: Sequence[Part]) -> str:

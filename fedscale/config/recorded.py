@@ -112,7 +112,10 @@ def _stored_class(slot: str, name: str, code: str, custom_component: Any) -> typ
         # "timm:resnet18". Both give None for an unknown name.
         built_in_class = choices(base).get(name) or base.class_for(name)
 
-    if built_in_class is not None and custom_component is not None:
+    is_repeated = isinstance(custom_component, type) and (
+        base.class_for(custom_component) is built_in_class  # such as `torch.optim.RMSprop`
+    )
+    if built_in_class is not None and custom_component is not None and not is_repeated:
         raise ConfigError(
             f"{slot}={custom_component}: the run used the built-in {as_setting}; omit this "
             "argument, which is only needed to restore a custom component"

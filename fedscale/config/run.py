@@ -40,6 +40,7 @@ from fedscale.config.optional_slots import switch_optional_slots, without_unsupp
 from fedscale.config.personalization import is_personalized
 from fedscale.config.run_defaults import with_run_defaults
 from fedscale.config.run_id_keys import keys_outside_run_id
+from fedscale.config.scheduling import select_scheduler, with_scheduler
 from fedscale.config.settings import (
     ConfigError,
     Leaf,
@@ -67,7 +68,7 @@ from fedscale.config.warm_start import WarmStart
 from fedscale.core import hashed_clustering, seeds
 from fedscale.core.containers.mappings import without
 from fedscale.core.credentials import is_placeholder
-from fedscale.core.keys import ALWAYS_CONNECTED, selector_key
+from fedscale.core.keys import ALWAYS_CONNECTED, SCHEDULE_KEY, selector_key
 from fedscale.core.keys import LATER as NEUTRAL_VALUES
 from fedscale.core.part import Part, overrides_hook
 from fedscale.data.base import Data
@@ -76,6 +77,7 @@ from fedscale.heads.base import Head
 from fedscale.identity.portable import PortableModel
 from fedscale.local.base import Local
 from fedscale.local.optimizers import Optimizer
+from fedscale.local.schedulers import Scheduler
 from fedscale.merge.base import Merge
 from fedscale.merge.complete_graph import labelled_merge
 from fedscale.merge.server_optimizers.base import ServerOptimizer
@@ -153,6 +155,7 @@ class RunConfig(PortableModel):
     algorithm: SkipValidation[Algorithm | None] = None
     local: SkipValidation[Local]
     optimizer: SkipValidation[Optimizer]
+    scheduler: SkipValidation[Scheduler | None] = None
     merge: SkipValidation[Merge]
     server: SkipValidation[ServerOptimizer | None] = None
     graph: SkipValidation[Graph]
@@ -376,6 +379,8 @@ class RunConfig(PortableModel):
         for slot in custom_slots:
             part = getattr(self, slot)
             settings[f"{slot}.{part.selector}"] = type(part).__name__
+        if self.scheduler:  # Its label may contain a file's name too.
+            settings[SCHEDULE_KEY] = settings["scheduler.name"]
         has_custom_graph = "graph" in custom_slots
         # `graph.connect` says how to treat a disconnected graph. If a built-in topology is always
         # connected, all values of that setting give the same run, and therefore the same ID.
@@ -463,7 +468,7 @@ def _compatible_components(fields: Mapping[str, Any]) -> dict[str, Any]:
     # A graph that refers to clients by name looks those names up in the dataset.
     graph = parts["graph"]._for_data(data)
     parts |= {"task": task, "data": data, "prompts": prompts, "graph": graph}
-    parts = with_run_defaults(parts)
+    parts = with_run_defaults(with_scheduler(parts))
     parts["merge"] = labelled_merge(parts)
     parts["metric"] = metric_for_labels(parts["metric"], task, data)
     return with_classifier_corrections(parts)
@@ -558,7 +563,8 @@ def build(
     #   example, `server.lr` applies to FedAvg, but is only appended to the list for gossip.
 
     # 1. Add or remove the optional components that the overrides switch on or off.
-    switched_values, overrides = switch_optional_slots(values, typed, spare)
+    scheduled_values, overrides = select_scheduler(values, typed)
+    switched_values, overrides = switch_optional_slots(scheduled_values, overrides, spare)
 
     # 2. Apply the overrides. Only then is it known which of them have no effect on the run.
     run = _create_run(values, switched_values, overrides, inapplicable_keys=spare)
@@ -599,6 +605,7 @@ def _create_run(
         initial_parts = without_preset_sizes(initial_parts, overrides)
     grouped = _group_overrides(overrides, initial_parts)
     parts = _overridden_components(initial_parts, grouped, inapplicable_keys)
+    parts = with_scheduler(parts, may_load=True)
     if not is_on_benchmark:
         parts = suited_to_data(parts, initial_parts, overrides)
     check_default_task(parts)
@@ -684,6 +691,7 @@ def _override(
     if inapplicable_keys is not None:
         # The settings may also select another class, whose fields then apply.
         new_class = find_component_class(base, settings.get(base.selector, type(component)))
+        settings = new_class._as_scalars(settings)
         known = {base.selector, *new_class.model_fields}
         inapplicable_keys += [f"{base.slot}.{name}" for name in settings if name not in known]
         settings = {name: value for name, value in settings.items() if name in known}

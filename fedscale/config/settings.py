@@ -91,6 +91,8 @@ def find_component_class(base: type[Part], name: Any) -> type[Part]:
     # `data.partition` may also be one of Flower's partitioner objects, which gets a wrapper class.
     if base is Data and (wrapper := flower.class_for(name)):
         return wrapper
+    if callable(name) and (wrapper := base.class_for(name)):  # such as `torch.optim.RMSprop`
+        return wrapper
     setting = f"{base.slot}.{base.selector}={name}"
     built_in = choices(base)
     built_in |= documented_choices(base)
@@ -129,6 +131,7 @@ def make_component(kind: type[Part], values: Mapping[str, Any]) -> Any:
     Raises:
         ConfigError: a setting is unknown or a value is invalid.
     """
+    values = kind._as_scalars(values)
     for name, value in values.items():
         if name not in kind.model_fields:
             raise ConfigError(f"{kind.slot}.{name}={value}: {_explain_unknown_setting(kind, name)}")
@@ -138,7 +141,7 @@ def make_component(kind: type[Part], values: Mapping[str, Any]) -> Any:
     except ValidationError as error:
         raise ConfigError(format_validation_error(error, f"{kind.slot}.")) from None
     for name, value in iter_settings(component):
-        if type(value) not in (bool, int, float, str):
+        if type(value) not in (bool, int, float, str) and name not in kind._function_settings:
             raise ConfigError(
                 f"{kind.slot}.{name}={value!r}: a setting of {component.display_name} must be a "
                 "number, a string or a boolean; use 0 or '' for None, and a string or one setting "

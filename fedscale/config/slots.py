@@ -34,9 +34,10 @@ from fedscale.core.part import Part
 from fedscale.data.base import Data, Dirichlet
 from fedscale.data.catalogue import CATALOGUE
 from fedscale.heads.base import Head, Trained
-from fedscale.local import hetlora  # noqa: F401  (importing registers the component)
+from fedscale.local import hetlora, torch_optimizers  # noqa: F401  (to register them)
 from fedscale.local.base import Local, Train
 from fedscale.local.optimizers import Adam, Optimizer
+from fedscale.local.schedulers import Scheduler
 from fedscale.merge import (
     barycenter,  # noqa: F401  (importing registers the component)
     robust,  # noqa: F401  (importing registers the components)
@@ -74,6 +75,7 @@ DEFAULTS: dict[str, Part] = {
     "algorithm": Algorithm(),
     "local": Train(),
     "optimizer": Adam(),
+    "scheduler": Scheduler(),
     "merge": OT(),
     "server": ServerSGD(),
     "graph": Regular(),
@@ -104,6 +106,7 @@ BASES: dict[str, type[Part]] = {
         Algorithm,
         Local,
         Optimizer,
+        Scheduler,
         Merge,
         ServerOptimizer,
         Graph,
@@ -343,12 +346,13 @@ def check_columns(part: Part, settings: Iterable[str]) -> None:
 
 def _reserved_columns(settings: Iterable[str]) -> set[str]:
     """Return the names of the built-in result columns, including the top-level `settings`."""
+    from fedscale.core.columns import RATE
     from fedscale.store.parquet.schemas import SCHEMAS
 
     # `SCHEMAS` has the built-in columns of each result table.
     built_in = {*settings, *(name for schema in SCHEMAS.values() for name in schema.names)}
     # An optional slot, such as "privacy", has only dotted columns, so its own name stays free.
-    return built_in - set(OPTIONAL_SLOTS)
+    return built_in - {*OPTIONAL_SLOTS, RATE}
 
 
 def _inherited_columns(part: Part) -> set[str]:

@@ -17,6 +17,9 @@ INT = pa.int32()
 LONG = pa.int64()
 TEXT = pa.string()
 
+RATE = "lr"
+"""The column of the scheduled learning rate. A method with a rate of its own may log it there."""
+
 
 @dataclass(frozen=True)
 class Column:
@@ -85,6 +88,7 @@ COLUMNS: dict[str, list[Column]] = {
         Column("bytes_sent", LONG),
         Column("bytes_prompts", LONG),
         Column("bytes_downloaded", LONG, optional=True),
+        Column(RATE, FLOAT, optional=True),
         Column("gradient_steps", FLOAT, optional=True),
         Column("gradient_samples", FLOAT, optional=True),
         Column("finetuning_samples", FLOAT, optional=True),

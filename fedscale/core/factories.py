@@ -88,6 +88,9 @@ def component_from_callable(
     make: Callable[..., Any],
     filled: tuple[str, ...],
     option_types: Mapping[str, Any] | None = None,
+    *,
+    candidates: Mapping[str, inspect.Parameter] | None = None,
+    redeclared: Mapping[str, tuple[Any, Any]] | None = None,
     **more: Any,
 ) -> type[Any]:
     """Create a component class that exposes a callable's optional parameters as settings.
@@ -98,16 +101,15 @@ def component_from_callable(
         filled: the parameters that fedscale supplies itself.
         option_types: the annotations of settings whose default does not tell their type. Such a
             setting may also be a required parameter, or one of the class's `derived` settings.
+        candidates: the parameters to turn into settings, in place of those of `make`.
+        redeclared: the (type, default) of each setting of `kind` that gets another default.
         more: extra class attributes.
     """
-    declared = parameters(make)
     # These are the further parameters that `make` accepts only through `**kwargs`.
-    forwarded = {
-        name: parameter
-        for name, parameter in _forwarded_parameters(make).items()
-        if name not in declared
-    }
-    settings, denied = _choose_settings(kind, {**declared, **forwarded}, filled)
+    forwarded = _forwarded_parameters(make).keys() - parameters(make).keys()
+    if candidates is None:
+        candidates = parameters(make, with_forwarded=True)
+    settings, denied = _choose_settings(kind, candidates, filled)
     without_default = set()
     for name, annotation in (option_types or {}).items():
         if name in settings:
@@ -116,6 +118,7 @@ def component_from_callable(
             settings[name] = annotation, ""
             without_default.add(name)
             denied.pop(name, None)
+    settings |= redeclared or {}
     inner = make.func if isinstance(make, partial) else make
     # Pydantic makes a field of each annotated name, as if the class body said `width: int = 16`.
     namespace = {
@@ -191,9 +194,18 @@ def uses_function_default(part: Part, name: str) -> bool:
     return name in part.loose and name not in part.model_fields_set
 
 
-def parameters(make: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:
-    """Return the parameters of a function or class constructor by name."""
-    return _signature(make).parameters
+def parameters(
+    make: Callable[..., Any], with_forwarded: bool = False
+) -> Mapping[str, inspect.Parameter]:
+    """Return the parameters of a function or class constructor by name.
+
+    `with_forwarded` adds those that it seems to accept through `**kwargs`.
+    """
+    declared = _signature(make).parameters
+    if not with_forwarded:
+        return declared
+    forwarded = _forwarded_parameters(make)
+    return {**declared, **{name: forwarded[name] for name in forwarded if name not in declared}}
 
 
 def _signature(factory: Callable[..., Any]) -> inspect.Signature:

@@ -27,6 +27,9 @@ LAYOUT_KEYS = (
 )
 """Resource settings and labels. They do not affect results and are not part of the run ID."""
 
+SCHEDULE_KEY = "local.lr_schedule"
+"""The setting that selects a run's `scheduler`, and then repeats `scheduler.name`."""
+
 NOISE_SOURCE_KEYS = ("privacy.randomness", "privacy.sha256")
 """The settings that choose the random numbers of a private run, but not their distribution.
 
@@ -105,6 +108,7 @@ LATER: dict[str, Any] = {
     "local.random_flip": False,
     "local.warmup_rounds": 0,
     "optimizer.max_grad_norm": 0.0,
+    "optimizer.nesterov": False,
     "privacy.calibration": "all_rounds",
     "privacy.randomness": "auto",
     "privacy.sha256": "",
@@ -133,6 +137,7 @@ ONLY_FOR: dict[str, tuple[str, ...]] = {
     "backbone.gradient_checkpointing": (),
     "backbone.keep_classifier": (),
     "backbone.template": (),
+    "optimizer.nesterov": ("sam", "sgd"),
     "privacy.calibration": ("dp_sgd", "gaussian"),
     "regime.clients_per_round": ("gossip", "server"),
     "regime.mix_after": ("cstc", "gossip", "pdfl", "sdfl", "ssdfl", "stc", "tthf"),
@@ -149,6 +154,7 @@ adds each new setting to `LATER` with its default.
 
 OPTIONAL_SLOTS = (
     "lora",
+    "scheduler",
     "server",
     "privacy",
     "attack",

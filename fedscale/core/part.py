@@ -97,6 +97,7 @@ class RunSettings(Protocol):
     algorithm: types.Component | Any | None
     local: types.Local | Any
     optimizer: types.Optimizer | Any
+    scheduler: types.Component | Any | None
     merge: types.Merge | Any
     graph: types.Graph | Any
     regime: types.Regime | Any
@@ -429,6 +430,8 @@ class Part(BaseModel):
     `merge` and `receive` must then index `neighbourhood.received` and `neighbourhood.weights` by
     position in `neighbourhood.senders`, and with a server compute one result for all clients.
     """
+    _function_settings: ClassVar[tuple[str, ...]] = ()
+    """The settings that may hold a function until the run replaces it by its name."""
     _supports_gpu: ClassVar[bool] = False
     """Whether the built-in code that transforms or aggregates updates accepts tensors on a GPU."""
 
@@ -502,6 +505,11 @@ class Part(BaseModel):
             f"{cls.slot}={type_name}: this value cannot be used as a component; pass an instance "
             f"of a subclass of fs.{cls.__name__}"
         )
+
+    @classmethod
+    def _as_scalars(cls, settings: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return overrides in which a tuple, such as `betas`, is split into its items' settings."""
+        return settings
 
     @classmethod
     def inherit(cls, old: Part, found: dict[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:

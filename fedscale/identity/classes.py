@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Iterator
+from types import FunctionType
 from typing import Any
 
+from fedscale.core.containers.mappings import without
 from fedscale.core.introspection.classes import is_builtin_class
 from fedscale.core.introspection.signatures import own_annotations
 from fedscale.core.keys import HASHED_HOOKS, TARGET_TYPES
@@ -63,7 +65,24 @@ def hashed_members(kind: type) -> dict[str, Any]:
         for name, value in vars(kind).items()
         if name not in unhashed and not name.startswith("__pydantic_")
     }
-    return members | dict(_hook_copies(kind))
+    return _with_written_step(kind, members) | dict(_hook_copies(kind))
+
+
+def _with_written_step(kind: type, members: dict[str, Any]) -> dict[str, Any]:
+    """Undo the wrapper that PyTorch puts around `step` when it first creates an optimizer.
+
+    If the class has only inherited `step`, PyTorch has also added that member.
+    """
+    step = _unhooked(members.get("step"))
+    if step is members.get("step"):
+        return members
+    is_inherited = any(_unhooked(vars(base).get("step")) is step for base in kind.__mro__[1:])
+    return without(members, "step") if is_inherited else members | {"step": step}
+
+
+def _unhooked(step: Any) -> Any:
+    is_hooked = isinstance(step, FunctionType) and getattr(step, "hooked", False)
+    return getattr(step, "__wrapped__", step) if is_hooked else step
 
 
 def _hook_copies(kind: Any) -> Iterator[tuple[str, Any]]:

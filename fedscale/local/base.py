@@ -4,7 +4,8 @@
 training settings, such as `local.lr`. Its methods work on many clients at once, so their tensors
 come in a `Payload`: a dict of tensors with one row per client.
 
-The learning rate of a round is the product of `Local.rate` and `schedule_factor`.
+The learning rate of a round is the product of `Local.rate`, `schedule_factor` and the factor of any
+PyTorch scheduler.
 """
 
 from __future__ import annotations
@@ -12,7 +13,13 @@ from __future__ import annotations
 import math
 from typing import Annotated, Any, ClassVar, Literal
 
-from pydantic import Field, ValidationError, ValidatorFunctionWrapHandler, WrapValidator
+from pydantic import (
+    Field,
+    PlainSerializer,
+    ValidationError,
+    ValidatorFunctionWrapHandler,
+    WrapValidator,
+)
 
 from fedscale.core.part import (
     Clients,
@@ -26,6 +33,9 @@ from fedscale.core.part import (
 from fedscale.core.payload import Payload
 
 _MAX_BATCH_SIZE = 1_000_000
+MIN_FACTOR = 1e-20
+"""The smallest factor of a schedule. Some methods recover the mean gradient by dividing the
+parameter change by the learning rate, and this limit keeps that quotient finite in float32."""
 
 
 def _with_full_batch_hint(value: Any, validate: ValidatorFunctionWrapHandler) -> Any:
@@ -40,6 +50,30 @@ def _with_full_batch_hint(value: Any, validate: ValidatorFunctionWrapHandler) ->
 
 
 _BatchSize = Annotated[int, Field(ge=1, le=_MAX_BATCH_SIZE), WrapValidator(_with_full_batch_hint)]
+
+
+def is_custom_schedule(value: Any) -> bool:
+    """Return whether a value of `lr_schedule` is a function, its FILE.py:NAME or its label."""
+    return ":" in value or value.endswith("()") if isinstance(value, str) else callable(value)
+
+
+def _built_in_or_custom(value: Any, validate: ValidatorFunctionWrapHandler) -> Any:
+    if is_custom_schedule(value):
+        return value
+    try:
+        return validate(value)
+    except ValidationError:
+        raise ValueError(
+            "this is no schedule; use constant, cosine, step, or a function that takes an "
+            "optimizer and returns its scheduler, in Python or as FILE.py:NAME"
+        ) from None
+
+
+_Schedule = Annotated[
+    Literal["constant", "cosine", "step"],
+    WrapValidator(_built_in_or_custom),
+    PlainSerializer(lambda schedule: schedule),
+]
 
 
 class Local(Part):
@@ -61,6 +95,7 @@ class Local(Part):
     """
 
     slot: ClassVar[str] = "local"  # the prefix of the settings, as in `local.lr`
+    _function_settings: ClassVar[tuple[str, ...]] = ("lr_schedule",)
     _privacy_conflict: ClassVar[str] = ""
     """A phrase that says what the rule does that differential privacy cannot cover, for the error
     message that rejects the combination. It is "" if there is no conflict."""
@@ -79,9 +114,10 @@ class Local(Part):
     """Mini-batch size."""
     steps: Annotated[int, Field(ge=0, le=10**6)] = 0
     """Maximum number of local steps per round; 0 means no limit."""
-    lr_schedule: Literal["constant", "cosine", "step"] = "constant"
+    lr_schedule: _Schedule = "constant"
     """Learning rate schedule over the rounds or cycles after the warm-up. `cosine` anneals towards
-    zero; `step` multiplies by `lr_step_factor` every `lr_step_rounds`."""
+    zero; `step` multiplies by `lr_step_factor` every `lr_step_rounds`. It may also be a function
+    from an optimizer to a PyTorch scheduler, in Python or as FILE.py:NAME."""
     warmup_rounds: Annotated[int, Field(ge=0, le=99_999)] = 0
     """Number of initial rounds in which the learning rate rises linearly to its full value."""
     lr_step_rounds: Annotated[int, Field(ge=1, le=99_999)] = 10
@@ -101,7 +137,7 @@ class Local(Part):
     def rate(self, name: str, round: int) -> float:
         """Return the learning rate of parameter `name` after its exponential decay up to `round`.
 
-        Warm-up and cosine or step schedules are applied separately. `round` counts from 1; in
+        The warm-up and `lr_schedule` are applied separately. `round` counts from 1; in
         protocols that group rounds into cycles, such as SSD-FL, it is the cycle number.
         """
         is_prompt = name in ("prompts", "own.prompts")  # Shared and personal prompts.
@@ -187,7 +223,5 @@ def schedule_factor(local: Local, round: int, rounds: int) -> float:
         return (1 + math.cos(math.pi * elapsed / duration)) / 2
     if local.lr_schedule == "step":
         reductions = elapsed // local.lr_step_rounds
-        # Some methods recover the mean gradient by dividing the parameter change by the learning
-        # rate. The lower limit keeps that quotient finite in float32.
-        return max(1e-20, local.lr_step_factor**reductions)
+        return max(MIN_FACTOR, local.lr_step_factor**reductions)
     return 1.0

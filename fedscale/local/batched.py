@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from fedscale.core.part import overrides_hook
 from fedscale.core.payload import BUFFERS, DRAWS, Payload
@@ -22,6 +22,7 @@ from fedscale.local.batch_loading import BatchLoader
 from fedscale.local.batching import BatchSchedule
 from fedscale.local.custom_loss import CustomLoss
 from fedscale.local.optimizers import SGD, Optimizer
+from fedscale.local.torch_steps import ClientOptimizer, TorchSteps
 from fedscale.models.fast.fused_sgd import FusedSGD, clipping_factors
 from fedscale.models.group_loss import GroupLoss
 from fedscale.models.learner import Batch, Learner
@@ -46,6 +47,7 @@ class BatchedTraining:
         max_samples_per_pass: limits a forward pass; None lets the learner choose.
         padded_batch_size: the size to which the learner may pad smaller batches.
         private_gradients: computes the clipped and noisy gradients, if the run uses DP-SGD.
+        torch_steps: builds each client's optimizer, if the run has one of `torch.optim`.
     """
 
     learner: Learner
@@ -58,6 +60,7 @@ class BatchedTraining:
     max_samples_per_pass: int | None
     padded_batch_size: int
     private_gradients: Callable[[Payload, Batch], tuple[Payload, Tensor]] | None = None
+    torch_steps: TorchSteps | None = None
 
     def run(
         self,
@@ -80,6 +83,7 @@ class BatchedTraining:
         optimizer = self.optimizer
         has_earlier_steps = bool(previous_steps.any())
         loss_sums = torch.zeros(len(previous_steps), device=device)
+        torch_optimizers = self._torch_optimizers(state, optimizer_state, previous_steps)
         for step, batch in enumerate(batches, 1):
             # Only the clients that are still training have a batch size. These clients are the
             # first rows, so `at` returns views, whose updates in place reach the whole state.
@@ -96,17 +100,38 @@ class BatchedTraining:
                     for name, value in correction_args.items()
                 }
                 grads = Payload(self.correct(grads, params, **arguments))
-            grads = optimizer.decayed(params, grads)  # This adds the weight decay.
-            # Adam's bias correction needs the step count, which can differ between clients.
-            step_count: int | Tensor = step
-            if has_earlier_steps:
-                step_count = (previous_steps[unfinished] + step).to(device, non_blocking=True)
-            optimizer._update_in_place(
-                params, grads, optimizer_state.at(unfinished), self.rates, step_count
-            )
+            if self.torch_steps:
+                for row, client in enumerate(torch_optimizers[unfinished]):
+                    client.step_with(select_clients(params, row), select_clients(grads, row))
+            else:
+                grads = optimizer.decayed(params, grads)  # This adds the weight decay.
+                # Adam's bias correction needs the step count, which can differ between clients.
+                step_count: int | Tensor = step
+                if has_earlier_steps:
+                    step_count = (previous_steps[unfinished] + step).to(device, non_blocking=True)
+                optimizer._update_in_place(
+                    params, grads, optimizer_state.at(unfinished), self.rates, step_count
+                )
             loss_sums[unfinished] += batch_losses
             del grads  # Free the memory for the next step's gradients.
+        for client in torch_optimizers:
+            client.store()
         return loss_sums
+
+    def _torch_optimizers(
+        self, state: Payload, optimizer_state: Payload, previous_steps: Tensor
+    ) -> list[ClientOptimizer]:
+        """Return the `torch.optim` optimizer, if any, of each client that takes a step."""
+        if self.torch_steps is None:
+            return []
+        optimizers = []
+        for row in range(int((self.schedule.steps > 0).sum())):
+            # These parameters share their memory with the client's row.
+            parameters = {name: nn.Parameter(state[name][row]) for name in self.rates}
+            own_state = optimizer_state.at(slice(row, row + 1))
+            count = int(previous_steps[row])
+            optimizers.append(ClientOptimizer(self.torch_steps, row, parameters, own_state, count))
+        return optimizers
 
     def _batches(self, device: torch.device) -> Iterator[Batch]:
         for sample_indices, batch_sizes in self.schedule:
@@ -135,6 +160,7 @@ class BatchedTraining:
             weight_decay=optimizer.weight_decay,
             max_grad_norm=optimizer.max_grad_norm,
             momentum_buffers=optimizer_state.inside("b") if optimizer.momentum else Payload(),
+            nesterov=optimizer._is_nesterov,
         )
         return self.learner._sgd_steps(state, batches, sgd, self.padded_batch_size, self.loss)
 
@@ -206,7 +232,7 @@ class BatchedTraining:
         return retry_with_smaller_passes(compute, inputs.device, buffers)
 
 
-def select_clients(value: Any, clients: Tensor | slice) -> Any:
+def select_clients(value: Any, clients: Tensor | slice | int) -> Any:
     """Select the given clients' rows from a tensor, an array or a `Payload`."""
     if isinstance(value, Payload):
         return Payload({name: select_clients(entry, clients) for name, entry in value.items()})

@@ -13,6 +13,7 @@ dict of tensors with a row per client.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
@@ -34,9 +35,12 @@ from fedscale.local.optimizers import Optimizer
 from fedscale.local.plain import PlainTraining
 from fedscale.local.poisson import PoissonSchedule, uses_dp_sgd
 from fedscale.local.private_gradients import PrivateGradients
-from fedscale.local.sgd import learning_rates
+from fedscale.local.sgd import learning_rates, scheduled_optimizer
+from fedscale.local.torch_optimizers import TorchOptimizer
+from fedscale.local.torch_steps import TorchSteps
 from fedscale.models.group_loss import GroupLoss
 from fedscale.models.learner import Learner
+from fedscale.models.seeding import preserve_generators
 
 GradientCorrection = Callable[..., Mapping[str, Tensor]]
 """A gradient correction applied at every step: (grads, params, **aligned) → new gradients."""
@@ -140,6 +144,14 @@ def train(
     elif loss:
         payload |= loss.beside()
     optimizer_state = Payload(memory or optimizer.init(start, context))
+    if context is not None:
+        optimizer = scheduled_optimizer(optimizer, context.run, context.step)
+    torch_steps = None
+    if isinstance(optimizer, TorchOptimizer):
+        assert context is not None
+        torch_steps = TorchSteps(optimizer, rates, _optimizer_seeds(context, schedule))
+        if memory or optimizer.carry or context.step.remember:
+            torch_steps.keep_state(start, optimizer_state)
     if getattr(learner, "random", False):  # The model draws random numbers, as dropout does.
         payload[DRAWS] = _dropout_seeds(seed, seed_round, clients)
 
@@ -167,6 +179,7 @@ def train(
             loss=loss,
             max_samples_per_pass=chunk,
             in_lockstep=has_custom_correction,
+            torch_steps=torch_steps,
         )
     else:
         training = BatchedTraining(
@@ -180,8 +193,21 @@ def train(
             max_samples_per_pass=chunk,
             padded_batch_size=padded_batch_size,
             private_gradients=private_gradients,
+            torch_steps=torch_steps,
         )
-    return _train_sorted(training, payload, start, optimizer_state, aligned or {})
+    with preserve_generators(learner.device) if torch_steps else nullcontext():
+        return _train_sorted(training, payload, start, optimizer_state, aligned or {})
+
+
+def _optimizer_seeds(context: Clients, schedule: BatchSchedule) -> list[int]:
+    """Return each client's seed for an optimizer that adds noise, in the order of the schedule."""
+    run = context.run
+    ids = np.asarray(context.ids)[schedule.order].tolist()
+    streams = [
+        seeds.component_stream(run.seed, "torch.optim", context.step.seed_round, client)
+        for client in ids
+    ]
+    return [int(stream.integers(2**62)) for stream in streams]
 
 
 def _seed_round(round: int, context: Clients | None) -> int:

@@ -9,8 +9,8 @@ NAME, it has Adam's moments under `m.NAME` and `v.NAME`, or the momentum buffer 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence, Set
-from typing import ClassVar, Union
+from collections.abc import Callable, Mapping, Sequence, Set
+from typing import Any, ClassVar, Union
 
 from fedscale.core import seeds
 from fedscale.core.lazy import torch
@@ -38,6 +38,9 @@ Rates = Mapping[str, float]
 Steps = Union[int, "torch.Tensor"]
 """A step count: one int for all clients, or a tensor (C,) with one count per client."""
 
+RESOLVERS: list[Callable[[Any], type[Optimizer] | None]] = []
+"""Functions that return the component class for a value such as `torch.optim.RMSprop`, or None."""
+
 
 class Optimizer(Part):
     """Base class of client optimizers. Subclasses implement `update`, and `init` if stateful.
@@ -56,6 +59,7 @@ class Optimizer(Part):
     """
 
     slot: ClassVar[str] = "optimizer"
+    others: ClassVar[str] = "or of torch.optim.Optimizer"
 
     carry: bool = False
     """Keep the optimizer state across rounds instead of resetting it."""
@@ -63,6 +67,24 @@ class Optimizer(Part):
     """L2 penalty coefficient, applied as in `torch.optim.SGD` and `Adam`."""
     max_grad_norm: NotNegative = 0.0
     """Clip each client's mini-batch gradient to this L2 norm; 0 disables clipping."""
+
+    @classmethod
+    def class_for(cls, found: Any) -> type[Part] | None:
+        """Return the component class for a `torch.optim` optimizer's class, name or factory.
+
+        `found` is the value that the user supplied. Return None if it is not recognized.
+        """
+        return next(filter(None, (resolve(found) for resolve in RESOLVERS)), None)
+
+    @property
+    def _takes_closure(self) -> bool:
+        """Whether a step evaluates the loss as often as it chooses, as one of L-BFGS does."""
+        return False
+
+    @property
+    def _group_options(self) -> dict[str, Any]:
+        """The options that a scheduler finds in a parameter group, under PyTorch's names."""
+        return {"weight_decay": self.weight_decay}
 
     def decayed(self, params: Payload, grads: Payload) -> Payload:
         """Return the gradients with the L2 weight decay term added.
@@ -139,6 +161,10 @@ class Adam(Optimizer):
     beta2: Probability = 0.999
     """Decay of the second moment."""
 
+    @property
+    def _group_options(self) -> dict[str, Any]:
+        return {**super()._group_options, "betas": (self.beta1, self.beta2)}
+
     def init(self, params: Tensors, clients: Clients | None = None) -> Payload:
         """Initialize the first and second moments to zero."""
         return _zero_state(params, "m") | _zero_state(params, "v")
@@ -192,6 +218,24 @@ class SGD(Optimizer):
 
     momentum: Probability = 0.0
     """Momentum factor; 0 disables momentum."""
+    nesterov: bool = False
+    """Use Nesterov's momentum."""
+
+    @property
+    def _is_nesterov(self) -> bool:
+        """Whether the steps use Nesterov's momentum, which PyTorch refuses without momentum."""
+        return bool(self.nesterov and self.momentum)
+
+    @property
+    def _group_options(self) -> dict[str, Any]:
+        return {**super()._group_options, "momentum": self.momentum}
+
+    def ignored_settings(self, run: RunSettings) -> dict[str, str]:
+        """Return `nesterov` if it is set without momentum."""
+        is_inherited = declaring_class(type(self), "nesterov") is SGD
+        if is_inherited and self.nesterov and not self.momentum:
+            return {"nesterov": "optimizer.momentum=0"}
+        return {}
 
     @property
     def offers(self) -> Set[str]:
@@ -217,7 +261,9 @@ class SGD(Optimizer):
             return steps
         # Of n gradients, the k-th last acts in k steps, so its weight is (1 − mᵏ) / (1 − m). The
         # sum over k = 1, …, n follows from m + m² + … + mⁿ = m (1 − mⁿ) / (1 − m).
-        return (steps - m * (1 - m**steps) / (1 - m)) / (1 - m)
+        buffer_sum = (steps - m * (1 - m**steps) / (1 - m)) / (1 - m)
+        # Nesterov's step is the gradient plus m times the buffer.
+        return steps + m * buffer_sum if self.nesterov else buffer_sum
 
     def init(self, params: Tensors, clients: Clients | None = None) -> Payload:
         """Initialize the momentum buffers to zero, if momentum is enabled."""
@@ -232,8 +278,8 @@ class SGD(Optimizer):
         for name, param in params.items():
             direction = grads[name]
             if self.momentum:
-                buffer = moments[f"b.{name}"]
-                direction = buffer.mul_(self.momentum).add_(direction)
+                buffer = moments[f"b.{name}"].mul_(self.momentum).add_(direction)
+                direction = direction.add(buffer, alpha=self.momentum) if self.nesterov else buffer
             param.sub_(direction, alpha=rates[name])
 
 

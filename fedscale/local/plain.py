@@ -26,6 +26,7 @@ from fedscale.local.batched import select_clients
 from fedscale.local.batching import BatchSchedule
 from fedscale.local.custom_loss import CustomLoss
 from fedscale.local.optimizers import SGD, Adam, AdamW, Optimizer
+from fedscale.local.torch_steps import ClientOptimizer, TorchSteps, parameter_groups
 from fedscale.models.client_module import ClientModule
 from fedscale.models.group_loss import GroupLoss
 from fedscale.models.memory import retry_with_smaller_passes
@@ -54,6 +55,7 @@ class PlainTraining:
         max_samples_per_pass: limits a forward pass.
         in_lockstep: whether all clients take each step together, because a custom `correct` may
             expect the rows of all of them. Otherwise each finishes before the next one starts.
+        torch_steps: builds each client's optimizer, if the run has one of `torch.optim`.
     """
 
     path: PlainPath
@@ -65,6 +67,7 @@ class PlainTraining:
     loss: CustomLoss | GroupLoss | None
     max_samples_per_pass: int | None
     in_lockstep: bool
+    torch_steps: TorchSteps | None = None
 
     def run(
         self,
@@ -164,9 +167,20 @@ class PlainTraining:
                 rows = slice(first_row, first_row + len(unfinished))
                 self._correct(unfinished, correction_args, rows)
             for client in unfinished:
-                client.step()
+                client.step(partial(self._evaluate_again, client, correction_args))
         for client in group:
             client.module.store(trained_and_buffers, client.row)
+            if client.user_optimizer:
+                client.user_optimizer.store()
+
+    def _evaluate_again(
+        self, client: _Client, correction_args: Mapping[str, Payload | Tensor]
+    ) -> Tensor:
+        """Recompute a client's corrected gradients on its current mini-batch; return the loss."""
+        loss = client.backward(*client.batch)
+        if self.correct:
+            self._correct([client], correction_args, slice(client.row, client.row + 1))
+        return loss
 
     @torch.no_grad()
     def _correct(
@@ -199,7 +213,12 @@ class _Client:
         step_count: the number of optimizer steps so far, including those of earlier rounds.
         update_rule: fedscale's `Optimizer`, with its hyperparameters.
         torch_optimizer: the equivalent `torch.optim.Optimizer`, or None if there is none.
+        user_optimizer: the optimizer that the user has chosen from `torch.optim`, or written.
+        batch, loss: the arguments and the result of the last call of `backward`.
     """
+
+    batch: tuple[Tensor, Tensor, int]
+    loss: Tensor
 
     def __init__(
         self,
@@ -219,6 +238,9 @@ class _Client:
         self.update_rule = training.optimizer
         self.parameters = {name: module.parameters[name] for name in training.rates}
         self.torch_optimizer = self._build_torch_optimizer()
+        self.user_optimizer = training.torch_steps and ClientOptimizer(
+            training.torch_steps, row, self.parameters, optimizer_state, previous_steps
+        )
 
     def _build_torch_optimizer(self) -> torch.optim.Optimizer | None:
         """Return the equivalent in `torch.optim`, if any. It updates `optimizer_state` in place."""
@@ -234,7 +256,10 @@ class _Client:
 
     def _torch_sgd(self, rule: SGD) -> torch.optim.Optimizer:
         optimizer = torch.optim.SGD(
-            self._parameter_groups(), momentum=rule.momentum, weight_decay=rule.weight_decay
+            parameter_groups(self.parameters, self.training.rates),
+            momentum=rule.momentum,
+            weight_decay=rule.weight_decay,
+            nesterov=rule._is_nesterov,
         )
         if rule.momentum:
             for name, parameter in self.parameters.items():
@@ -245,7 +270,7 @@ class _Client:
         self, variant: type[torch.optim.Adam | torch.optim.AdamW], rule: Adam
     ) -> torch.optim.Optimizer:
         optimizer = variant(
-            self._parameter_groups(),
+            parameter_groups(self.parameters, self.training.rates),
             betas=(rule.beta1, rule.beta2),
             weight_decay=rule.weight_decay,
         )
@@ -258,13 +283,6 @@ class _Client:
                 "exp_avg_sq": self.optimizer_state[f"v.{name}"][0],
             }
         return optimizer
-
-    def _parameter_groups(self) -> list[dict[str, object]]:
-        """Return one parameter group per learning rate."""
-        by_rate: dict[float, list[Tensor]] = {}
-        for name, lr in self.training.rates.items():
-            by_rate.setdefault(lr, []).append(self.parameters[name])
-        return [{"params": params, "lr": lr} for lr, params in by_rate.items()]
 
     def _buffers(self) -> dict[str, Tensor]:
         tensors = self.module.tensors()
@@ -313,6 +331,8 @@ class _Client:
             self.module.load(after_first_pass, row=0)
         if limit := self.update_rule.max_grad_norm:
             torch.nn.utils.clip_grad_norm_(self.parameters.values(), limit)
+        self.batch = x, y, seed
+        self.loss = mean_loss
         return mean_loss
 
     def _custom_loss(
@@ -335,10 +355,36 @@ class _Client:
         # `_checked` returns `losses`, or raises an error unless there is one per sample.
         return custom_loss.checked(losses, samples=len(y)).mean()
 
-    @torch.no_grad()
-    def step(self) -> None:
+    def step(self, evaluate_again: Callable[[], Tensor]) -> None:
         """Take an optimizer step, which leaves out the parameters without a gradient."""
         self.step_count += 1
+        if self.user_optimizer is None:
+            self._step_with_rule()
+        elif self.update_rule._takes_closure:
+            self.user_optimizer.step(self._closure(evaluate_again))
+        else:
+            self.user_optimizer.step()
+
+    def _closure(self, evaluate_again: Callable[[], Tensor]) -> Callable[[], Tensor]:
+        """Return the closure for `step`, whose first call may find the gradients computed already.
+
+        Computing them twice would also update BatchNorm's statistics twice.
+        """
+        start = [(value, value.detach().clone(), value.grad) for value in self.parameters.values()]
+
+        def closure() -> Tensor:
+            is_known = bool(start) and all(
+                value.grad is grad and torch.equal(value, before) for value, before, grad in start
+            )
+            start.clear()
+            with torch.enable_grad():
+                return self.loss if is_known else evaluate_again()
+
+        return closure
+
+    @torch.no_grad()
+    def _step_with_rule(self) -> None:
+        """Take a step of fedscale's `Optimizer`."""
         unused_names = [name for name, value in self.parameters.items() if value.grad is None]
         if self.torch_optimizer is None:
             self._custom_step(unused_names)

@@ -14,6 +14,7 @@ from typing import ClassVar
 from fedscale.core.part import Clients
 from fedscale.core.payload import Payload
 from fedscale.local.base import Local
+from fedscale.local.sgd import general_rate
 
 
 class Scaffold(Local):
@@ -57,7 +58,8 @@ class Scaffold(Local):
 
         # Option II sets c_u⁺ = c_u − c + (w_before − w_after) / (steps · lr). The last term is
         # `fit.mean_gradient`, so c_u⁺ − c_u = mean_gradient − c. Without a step, c_u is unchanged.
-        has_trained = fit.steps > 0
+        # The same holds if a scheduler has set the learning rate to 0.
+        has_trained = (fit.steps > 0) & (general_rate(clients.run, clients.step) > 0)
         change = (fit.mean_gradient - c) * has_trained
         c_u = c_u + change
         # If a server averages k of the M clients equally, `participation_weight` is k/M. Averaging

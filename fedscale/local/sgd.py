@@ -1,4 +1,4 @@
-"""Derive a round's learning rates from the training settings.
+"""Derive a round's learning rates, and any scheduled momentum, from the training settings.
 
 `Local` has the settings of local training, and `local.rate` applies their exponential decay.
 `clients.step` is the plan of the round. Some protocols, such as SSD-FL, group rounds into cycles.
@@ -8,18 +8,49 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from fedscale.core.part import Clients
-from fedscale.local.base import Local, schedule_factor, training_rounds
+from fedscale.core.part import Clients, RunSettings, Step
+from fedscale.local.base import MIN_FACTOR, Local, schedule_factor, training_rounds
+from fedscale.local.optimizers import Optimizer
+from fedscale.local.schedulers import scheduled_round
 
 
 def learning_rates(
     local: Local, names: Sequence[str], round: int, clients: Clients | None
 ) -> dict[str, float]:
     """Return each parameter's current learning rate, after warm-up, decay and scheduling."""
-    factor: float = 1
-    if clients is not None:
-        if clients.step.cycle:  # Protocols with cycles change the rate once per cycle.
-            round = clients.step.cycle
-        if local.warmup_rounds or local.lr_schedule != "constant":
-            factor = schedule_factor(local, round, training_rounds(clients.run))
-    return {name: factor * local.rate(name, round) for name in names}
+    if clients is None or (local.lr_schedule == "constant" and not local.warmup_rounds):
+        period = (clients and clients.step.cycle) or round
+        return {name: local.rate(name, period) for name in names}
+    run = clients.run
+    period = clients.step.cycle or round  # Protocols with cycles change the rate once per cycle.
+    factor = schedule_factor(local, period, training_rounds(run))
+    rates = {name: factor * local.rate(name, period) for name in names}
+    if run.scheduler is None:
+        return rates
+    return {
+        name: rate * max(MIN_FACTOR, scheduler_factor(run, period, name))
+        for name, rate in rates.items()
+    }
+
+
+def scheduler_factor(run: RunSettings, period: int, name: str = "") -> float:
+    """Return the factor by which a PyTorch scheduler, if any, scales a parameter's rate."""
+    initial_lr = run.local.rate(name, 1)
+    if run.scheduler is None or not initial_lr:
+        return 1.0
+    return scheduled_round(run, period, initial_lr).lr / initial_lr
+
+
+def general_rate(run: RunSettings, step: Step) -> float:
+    """Return the learning rate in `step` of all parameters but those with their own, as prompts."""
+    period = step.cycle or step.round
+    factor = schedule_factor(run.local, period, training_rounds(run))
+    return factor * run.local.rate("", period) * scheduler_factor(run, period)
+
+
+def scheduled_optimizer(optimizer: Optimizer, run: RunSettings, step: Step) -> Optimizer:
+    """Return `optimizer` with the momentum that the run's scheduler has set for `step`, if any."""
+    if run.scheduler is None:
+        return optimizer
+    values = scheduled_round(run, step.cycle or step.round, run.local.rate("", 1))
+    return optimizer.model_copy(update=values.settings) if values.settings else optimizer

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 import numpy as np
 from pydantic import Field, model_validator
 
+from fedscale.core.factories import CallableComponent
 from fedscale.core.part import Clients, NotNegative, Part, RunSettings
 from fedscale.core.payload import Payload
 from fedscale.identity.files import cached_file_sha256
@@ -654,6 +655,9 @@ def plain_path_reason(run: RunSettings) -> str:
     """
     if not getattr(run, "fast_paths", True):
         return "fast_paths=false"
+    optimizer = getattr(run, "optimizer", None)
+    if isinstance(optimizer, CallableComponent):  # It builds a `torch.optim.Optimizer`.
+        return optimizer.as_setting
     if "torch" not in sys.modules:  # then no hook can have been registered
         return ""
     from fedscale.core.torch_internals import describe_global_hooks

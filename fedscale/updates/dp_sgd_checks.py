@@ -15,6 +15,7 @@ from fedscale.core.payload import BUFFERS
 from fedscale.local.base import Train
 from fedscale.local.fedprox import FedProx
 from fedscale.local.optimizers import SGD, Adam, AdamW, Mixed
+from fedscale.local.torch_optimizers import TorchOptimizer
 from fedscale.merge.mean import RESIDUAL
 from fedscale.updates.transform import parameters
 
@@ -66,7 +67,9 @@ def _training_conflicts(run: Any) -> Iterator[str]:
             f"the guarantee does not cover what {run.local.as_setting} computes besides the noisy "
             "steps; use local.name=train or fedprox"
         )
-    if type(run.optimizer) not in _OPTIMIZERS:
+    optimizer = run.optimizer
+    is_from_pytorch = isinstance(optimizer, TorchOptimizer) and optimizer._is_from_pytorch
+    if not (type(optimizer) in _OPTIMIZERS or (is_from_pytorch and not optimizer._takes_closure)):
         yield (
             f"{run.optimizer.as_setting} may use the data outside the noisy gradient; use "
             "optimizer.name=sgd, adam or adamw"

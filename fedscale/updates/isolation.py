@@ -56,7 +56,8 @@ def needs_isolation(part: Part, method: str, clients: Clients) -> bool:
     if method == "train":
         # Training also calls the optimizer, so either component may be the custom one. `origin`
         # says where a user's class was loaded from, and is None for a built-in class.
-        return bool(part.origin or clients.run.optimizer.origin)
+        origin = clients.run.optimizer.origin  # That of `torch.optim` is installed.
+        return bool(part.origin or (origin and not origin.installed))
     return method in ("initial", "feature_statistics") and has_custom_hook(part, method)
 
 

@@ -132,6 +132,7 @@ BUDGET = {"privacy.epsilon": 2}
 PUSH_SUM = {"regime.name": "push_sum"}
 
 COMPANIONS = {
+    "optimizer.nesterov": {"optimizer.momentum": 0.9},
     "diagnostics": {"regime.name": "ssdfl", **FIXED_GRAPH},
     "local.prompt_lr": PROMPTS,
     "privacy.noise": {"privacy.epsilon": 0},

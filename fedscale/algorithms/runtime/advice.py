@@ -15,6 +15,7 @@ from torch import nn
 from fedscale.algorithms.runtime.loss_hook import calls_own_loss
 from fedscale.algorithms.runtime.parties import Client
 from fedscale.core.torch_internals import hook_containers, tensor_hooks
+from fedscale.local.sgd import general_rate
 
 UNCHANGED_SERVER = (
     "aggregate() received models but changed neither server.model nor server.state; store its "
@@ -109,9 +110,9 @@ def update_warnings(client: Client, sends_model: bool, is_unchanged: bool) -> li
         warnings.append(LOST_MOMENTUM)
 
     # An unchanged model is no mistake if the loss was zero, as with a balanced softmax over a
-    # single class.
+    # single class, or if a scheduler has set the learning rate to 0.
     has_zero_loss = not has_own_loop and max(map(abs, activity.losses)) < 1e-6
-    if is_unchanged and not has_zero_loss:
+    if is_unchanged and not has_zero_loss and general_rate(client._environment.run, client._step):
         warnings.append(
             "client_update() returned the weights that it received; return the state_dict() of the "
             "model that it trained"

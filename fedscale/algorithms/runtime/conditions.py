@@ -23,7 +23,8 @@ import torch
 
 from fedscale.algorithms.runtime.effort import LEARNING_RATE, SCHEDULE, Effort, active_conditions
 from fedscale.local.base import Local
-from fedscale.local.optimizers import Adam, AdamW, Optimizer
+from fedscale.local.optimizers import SGD, Adam, AdamW, Optimizer
+from fedscale.local.torch_optimizers import TorchOptimizer
 
 _SCHEDULE_SETTINGS = "decay", "warmup_rounds", "lr_schedule"
 _GROUP_OPTIONS = "weight_decay", "momentum"
@@ -164,8 +165,13 @@ class ConditionWatcher:
             for name in _GROUP_OPTIONS:
                 # If both optimizers lack the setting, as Adam lacks `momentum`, both values are
                 # None and match. That has no effect, because the condition is then not active.
-                if group.get(name) == vars(configured).get(name):
+                is_equal = group.get(name) == vars(configured).get(name)
+                if name == "momentum" and type(configured) is SGD:
+                    is_equal &= bool(group.get("nesterov")) == vars(configured)["nesterov"]
+                if is_equal:
                     applied.add(f"optimizer.{name}")
+        if isinstance(configured, TorchOptimizer) and type(optimizer) is configured.source[0]:
+            applied.add("optimizer.name")
 
         # The condition "optimizer.name" is applied if the run and the hook use the same kind of
         # Adam. `Adam` and `AdamW` are fedscale's components. In PyTorch, AdamW is a subclass of

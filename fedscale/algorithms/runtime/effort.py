@@ -15,6 +15,7 @@ from typing import Any
 
 from fedscale.local.base import training_rounds
 from fedscale.local.optimizers import SGD
+from fedscale.local.schedulers import scheduled_settings
 from fedscale.store.parquet.schemas import CONDITIONS
 
 LEARNING_RATE = "local.lr"
@@ -92,10 +93,11 @@ def active_conditions(run: Any) -> list[str]:
     local = run.local
     optimizer = run.optimizer
     is_scheduled = local.decay != 1 or local.warmup_rounds or local.lr_schedule != "constant"
+    has_momentum = getattr(optimizer, "momentum", 0)
     is_active = {
         "optimizer.name": type(optimizer) is not SGD,
         WEIGHT_DECAY: optimizer.weight_decay,
-        "optimizer.momentum": getattr(optimizer, "momentum", 0),
+        "optimizer.momentum": has_momentum and "momentum" not in scheduled_settings(run),
         "optimizer.max_grad_norm": optimizer.max_grad_norm,
         SCHEDULE: is_scheduled and training_rounds(run) > 1,
         "local.random_crop": local.random_crop,

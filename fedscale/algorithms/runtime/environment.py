@@ -95,8 +95,8 @@ class Environment:
 
     @cached_property
     def perturbs(self) -> bool:
-        """Whether the run's optimizer computes each gradient twice, as SAM does."""
-        return overrides_hook(self.run.optimizer, "perturb")
+        """Whether the run's optimizer computes the gradient again in its step, as SAM does."""
+        return overrides_hook(self.run.optimizer, "perturb") or self.run.optimizer._takes_closure
 
     @cached_property
     def rates(self) -> dict[tuple[int, int], float]:

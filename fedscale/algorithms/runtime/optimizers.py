@@ -5,7 +5,7 @@ builds the optimizer for those groups.
 
 Throughout, `settings` is the run's `fs.Optimizer`, which holds the `optimizer.*` settings and has
 its own update rule for many clients at once. Its SGD, Adam and AdamW map to their `torch.optim`
-counterparts, and `_ComponentOptimizer` adapts any other.
+counterparts, a `TorchOptimizer` builds its own, and `_ComponentOptimizer` adapts any other.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from fedscale.core.payload import Payload
 from fedscale.core.torch_internals import add_to_all, scale_all, sums
 from fedscale.local.optimizers import SGD, Adam, AdamW, Optimizer
 from fedscale.local.plain import batched_gradients, batched_parameters
+from fedscale.local.torch_optimizers import TorchOptimizer
 from fedscale.local.write_back import write_back
 
 _SCHEDULED_RATE = "scheduled_lr"
@@ -124,7 +125,12 @@ def torch_optimizer(
 
     optimizer: torch.optim.Optimizer
     if type(settings) is SGD:
-        optimizer = torch.optim.SGD(groups, momentum=settings.momentum, **options)
+        nesterov = settings._is_nesterov
+        optimizer = torch.optim.SGD(
+            groups, momentum=settings.momentum, nesterov=nesterov, **options
+        )
+    elif isinstance(settings, TorchOptimizer):
+        optimizer = settings._build(groups)
     elif type(settings) is Adam or type(settings) is AdamW:
         adam_class = torch.optim.Adam if type(settings) is Adam else torch.optim.AdamW
         optimizer = adam_class(groups, betas=(settings.beta1, settings.beta2), **options)
@@ -134,7 +140,7 @@ def torch_optimizer(
             'only "params" and "lr", or use optimizer.name=sgd, adam or adamw'
         )
     else:
-        optimizer = _ComponentOptimizer(groups, names, get_clients())
+        optimizer = _ComponentOptimizer(groups, names, settings, get_clients())
 
     # `_ComponentOptimizer` clips the gradients in its own `step`.
     if settings.max_grad_norm and not isinstance(optimizer, _ComponentOptimizer):
@@ -204,7 +210,11 @@ class _InternalSGD:
                     directions = sums(directions, parameters, alpha=settings.weight_decay)
                 if settings.momentum:
                     self._accumulate(parameters, directions)
-                    directions = [buffers[id(parameter)] for parameter in parameters]
+                    momenta = [buffers[id(parameter)] for parameter in parameters]
+                    if settings.nesterov:
+                        directions = sums(directions, momenta, alpha=settings.momentum)
+                    else:
+                        directions = momenta
                 add_to_all(parameters, directions, alpha=-group["lr"])
 
     def _accumulate(self, parameters: list[Tensor], grads: Sequence[Tensor]) -> None:
@@ -240,15 +250,18 @@ class _InternalSGD:
 class _ComponentOptimizer(torch.optim.Optimizer):
     """Runs an `fs.Optimizer` that `torch.optim` does not have, such as SAM or a custom one."""
 
-    def __init__(self, groups: Any, names: Mapping[int, str], clients: Clients) -> None:
+    def __init__(
+        self, groups: Any, names: Mapping[int, str], settings: Optimizer, clients: Clients
+    ) -> None:
         super().__init__(groups, {"lr": groups[0]["lr"]})
         self._names = names
+        self._settings = settings
         self._clients = clients
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> None:  # type: ignore[override]
         """Take a step from the current gradients; SAM recomputes them with `closure`."""
-        settings = self._clients.run.optimizer
+        settings = self._settings
         parameters_and_rates = [
             (parameter, group["lr"])
             for group in self.param_groups

@@ -62,6 +62,7 @@ from fedscale.local.batching import current_batch
 from fedscale.local.clients import Clients
 from fedscale.local.epochs import count_steps, epoch_size
 from fedscale.local.poisson import hides_sample_counts
+from fedscale.local.sgd import scheduled_optimizer
 from fedscale.tasks.base import as_targets
 from fedscale.updates.isolation import without_data
 
@@ -341,8 +342,10 @@ class Party:
         groups, names, description = optimizer_groups(
             parameters, model, is_internal, self._applied_rates, self._reused_module
         )
+        run = self._environment.run
+        settings = scheduled_optimizer(run.optimizer, run, self._step)
         optimizer = torch_optimizer(
-            groups, names, self._environment.run.optimizer, self._clients_for_optimizer, is_internal
+            groups, names, settings, self._clients_for_optimizer, is_internal
         )
 
         # A hook may create several optimizers. Each needs a key under which its state is stored, so

@@ -38,6 +38,7 @@ from fedscale.algorithms.runtime.outcomes import OutcomeChecker
 from fedscale.algorithms.runtime.parties import Client, Party, Server
 from fedscale.algorithms.runtime.values import EMPTY
 from fedscale.config import RunConfig
+from fedscale.core.columns import RATE
 from fedscale.core.part import overrides_hook
 from fedscale.core.steps.step import Step
 from fedscale.engine.algorithm.unreached import UnreachedTransforms
@@ -341,7 +342,7 @@ def _reserved_columns(run: RunConfig) -> frozenset[str]:
     for part in run.parts:
         if part is not run.algorithm:
             columns.update(part.columns)
-    return frozenset(columns | RunConfig.model_fields.keys())
+    return frozenset(columns | RunConfig.model_fields.keys()) - {RATE, "scheduler"}
 
 
 @contextmanager

@@ -25,6 +25,7 @@ import numpy as np
 
 from fedscale.algorithms.runtime.declarations import exchanges
 from fedscale.algorithms.runtime.effort import Effort
+from fedscale.core.columns import RATE
 from fedscale.core.steps.position import Position
 from fedscale.core.steps.step import Step
 from fedscale.core.steps.waves import ServerWave
@@ -35,6 +36,7 @@ from fedscale.engine.rounds.asynchronous import AsyncGossipStages, AsyncServerSt
 from fedscale.engine.rounds.gossip import GossipStages
 from fedscale.engine.rounds.server import ServerStages
 from fedscale.engine.rounds.stages import Future, Stages, Updates, Workers
+from fedscale.local.sgd import general_rate
 from fedscale.updates.transform import UpdateTransform, active_transforms
 
 if TYPE_CHECKING:
@@ -274,6 +276,8 @@ class StepExecutor(Workers):
         # runs with the neural tangent kernel (NTK) aggregation rule.
         if not self.run.trains or self.run.merge.key == "ntk":
             row |= dict.fromkeys(("gradient_steps", "gradient_samples", "trained_weights"))
+        elif last_step.train and row[RATE] is None:  # Custom code may have logged its own rate.
+            row[RATE] = general_rate(self.run, last_step)
         if self.observer is not None:
             diagnostics = self.pool.get(pending.diagnostics)
             # `columns` converts the diagnostics to a dict of result columns.

@@ -338,7 +338,9 @@ def _effort_of(clients: Clients) -> Effort:
         return Effort(samples=np.nan if is_unknown else 0)
     # An optimizer that perturbs the weights, as SAM does, takes two backward passes per step.
     passes_per_step = 2 if overrides_hook(config.optimizer, "perturb") else 1
-    num_samples = passes_per_step * sum(fit._samples for fit in clients.fits)
+    num_samples: float = passes_per_step * sum(fit._samples for fit in clients.fits)
+    if config.optimizer._takes_closure:  # Its steps take any number of backward passes.
+        num_samples = np.nan
     # `fit.params` has the trained tensors with one row per client, so row 0 gives a model's size.
     num_weights = max(sum(rows[0].numel() for rows in fit.params.values()) for fit in clients.fits)
     # Conditions are the training settings that all methods should follow, such as weight decay.

@@ -16,6 +16,7 @@ from fedscale.core.lazy import torch
 from fedscale.core.part import Clients, Positive, Probability
 from fedscale.core.payload import Payload
 from fedscale.local.base import schedule_factor, training_rounds
+from fedscale.local.sgd import scheduler_factor
 from fedscale.merge.server_optimizers.base import ServerOptimizer
 
 
@@ -41,6 +42,7 @@ class ServerSGD(ServerOptimizer):
             return super().apply(clients, before, merged)
         run = clients.run
         factor = schedule_factor(run.local, clients.step.round, training_rounds(run))
+        factor *= scheduler_factor(run, clients.step.round)
         scheduled = self.model_copy(update={"lr": factor * self.lr})
         return ServerOptimizer.apply(scheduled, clients, before, merged)
 

@@ -26,6 +26,7 @@ class FusedSGD:
         rates: the learning rate of each parameter to update.
         momentum, weight_decay, max_grad_norm: the optimizer's settings; 0 disables each of them.
         momentum_buffers: the momentum of each parameter, which the steps update in place.
+        nesterov: whether the momentum is Nesterov's.
     """
 
     rates: Mapping[str, float]
@@ -33,6 +34,7 @@ class FusedSGD:
     weight_decay: float = 0.0
     max_grad_norm: float = 0.0
     momentum_buffers: Payload = field(default_factory=Payload)
+    nesterov: bool = False
 
     @property
     def updates_during_backward(self) -> bool:
@@ -48,7 +50,8 @@ class FusedSGD:
         if self.updates_during_backward:
             return backward(params, {name: -rate for name, rate in self.rates.items()})
 
-        if self.momentum:
+        # Nesterov's step needs the gradient itself, which therefore cannot go into the buffer.
+        if self.momentum and not self.nesterov:
             directions = {
                 name: self.momentum_buffers[name].mul_(self.momentum) for name in self.rates
             }
@@ -68,6 +71,9 @@ class FusedSGD:
         for name, direction in directions.items():
             if self.weight_decay:
                 direction.add_(params[name], alpha=self.weight_decay)
+            if self.nesterov:
+                buffer = self.momentum_buffers[name].mul_(self.momentum).add_(direction)
+                direction.add_(buffer, alpha=self.momentum)
             params[name].sub_(direction, alpha=self.rates[name])
         return losses
 

@@ -113,8 +113,9 @@ def _comes_with_component(
 
 def _common_settings(runs: pd.DataFrame) -> dict[str, Any]:
     """Return the components' settings that have a single value in all runs that have them."""
-    # Titles omit the hashes of code and files, and the sample size of intermediate evaluations.
-    ignored = (".code", "sha256", "data.eval_size")
+    # Titles omit the hashes of code and files, the sample size of intermediate evaluations,
+    # and the name that `local.lr_schedule` already has.
+    ignored = (".code", "sha256", "data.eval_size", "scheduler.name")
     keys = [name for name in runs.columns if "." in name and not name.endswith(ignored)]
     is_partly_present = _partly_present(runs, keys)
     common = {}

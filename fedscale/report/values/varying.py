@@ -26,7 +26,9 @@ def setting_columns(records: pd.DataFrame) -> list[str]:
     """Return the columns of the settings that affect results."""
     # `TOP_LEVEL_KEYS` are the settings without a dot, such as `rounds`.
     keys = [name for name in records.columns if "." in name or name in TOP_LEVEL_KEYS]
-    return [name for name in keys if name not in (_SPLIT_HASH, *NOISE_SOURCE_KEYS)]
+    # `local.lr_schedule` already names the scheduler.
+    omitted = (_SPLIT_HASH, *NOISE_SOURCE_KEYS, "scheduler.name")
+    return [name for name in keys if name not in omitted]
 
 
 def varying_keys(records: pd.DataFrame) -> list[str]:

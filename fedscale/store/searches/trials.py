@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from fedscale.core.keys import ALWAYS_CONNECTED, LATER, OPTIONAL_SLOTS, selector_key
+from fedscale.core.keys import ALWAYS_CONNECTED, LATER, OPTIONAL_SLOTS, SCHEDULE_KEY, selector_key
 from fedscale.core.nested import leaves
 from fedscale.store.history import revisions
 from fedscale.store.history.commands import COMMANDS
@@ -189,6 +189,7 @@ def _fixed_settings(about: _Settings, point: _Settings) -> dict[str, Any]:
         slot = key.partition(".")[0]
         is_replaced = bool({slot, f"{slot}.name", selector_key(slot)} & point.keys())
         is_custom_name = key == selector_key(slot) and is_code_hash(base.get(f"{slot}.code"))
+        is_custom_name |= key == SCHEDULE_KEY and is_code_hash(base.get("scheduler.code"))
         if not (key in varying or ": " in key or is_replaced or is_custom_name):
             fixed[key] = value
     return fixed

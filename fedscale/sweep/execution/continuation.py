@@ -34,6 +34,8 @@ def why_restart(run: RunConfig, length: int) -> str:
         return "the compressed messages depend on the graphs of all rounds"
     if run.local and run.local.lr_schedule == "cosine":
         return "the cosine schedule depends on rounds"
+    if run.scheduler and run.scheduler.reads_rounds:
+        return f"{run.scheduler.as_setting} depends on rounds"
     if run.privacy and (run.privacy.epsilon or run.head.from_statistics):
         return "the privacy accounting depends on rounds"
     if run.privacy and run.privacy.sha256:

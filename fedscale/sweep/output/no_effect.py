@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING, Any
 
+from fedscale.core.columns import RATE
 from fedscale.store.io import files
 from fedscale.store.parquet import schemas
 from fedscale.store.snapshot import runs_and_rounds
@@ -54,7 +55,7 @@ def find(runs: pd.DataFrame, rounds: pd.DataFrame) -> Iterator[str]:
         return
     # The results are the numeric columns of `rounds`, except for the measured times and for the
     # columns that repeat those of `runs`, such as the settings.
-    excluded = [*runs.columns, *WALL_CLOCK]
+    excluded = [*runs.columns, *WALL_CLOCK, RATE]
     numbers = rounds.drop(columns=excluded, errors="ignore").select_dtypes("number")
     run_ids = rounds["run_id"].astype(str)
     full_digests = _digests(numbers, run_ids)

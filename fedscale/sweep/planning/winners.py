@@ -23,10 +23,11 @@ from fedscale.config.matching import matches
 from fedscale.config.run_defaults import run_defaults
 from fedscale.core.containers.mappings import without
 from fedscale.core.folds import FOLD, FOLDS
-from fedscale.core.keys import selector_key
+from fedscale.core.keys import SCHEDULE_KEY, selector_key
 from fedscale.core.nested import leaves
 from fedscale.core.part import Part
 from fedscale.identity.fingerprint import identify
+from fedscale.local.base import is_custom_schedule
 from fedscale.store import current
 from fedscale.store.io import files
 from fedscale.store.run_ids import selections_by_run_id
@@ -271,10 +272,10 @@ class Winners:
         """
         # Passing a custom method counts as the user's choice of the component "algorithm".
         user_choices = {**inheritance.algorithm_overrides(method), **changes}
-        keys = []
+        keys = self._excluded_schedule_keys(user_choices, preset_settings, differences)
         # A configuration has one component in each slot, such as the aggregation rule in the slot
         # "merge". `BASES` maps each slot to the base class of its components.
-        for slot, base_class in BASES.items():
+        for slot, base_class in without(BASES, "scheduler").items():
             selector = selector_key(slot)  # This key, such as "merge.name", names the class.
             if chosen_keys := inheritance.keys_chosen_by_user(slot, user_choices):
                 keys += chosen_keys
@@ -287,6 +288,24 @@ class Winners:
                     )
                 keys.append(selector)
         return keys
+
+    def _excluded_schedule_keys(
+        self,
+        user_choices: Mapping[str, Any],
+        preset_settings: Mapping[str, Any],
+        differences: Mapping[str, Any],
+    ) -> list[str]:
+        """Do the same for a custom scheduler, which `local.lr_schedule` selects."""
+        schedule = differences.get(SCHEDULE_KEY)
+        if not is_custom_schedule(schedule):
+            return ["scheduler.name"]
+        is_chosen = not user_choices.keys().isdisjoint([SCHEDULE_KEY, "scheduler.name"])
+        if not is_chosen and schedule != preset_settings.get(SCHEDULE_KEY):
+            raise ConfigError(
+                f"{self.option}: the stored code of {SCHEDULE_KEY}={schedule} is never executed; "
+                f"pass it again as {SCHEDULE_KEY}=FILE.py:NAME"
+            )
+        return ["scheduler.name", SCHEDULE_KEY]
 
 
 def _latest_per_condition(winners: Sequence[Winner]) -> list[Winner]:
