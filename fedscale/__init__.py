@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from fedscale.engine.client_actors import WorkerLostError, WorkerStartError
     from fedscale.engine.errors import DivergedError
     from fedscale.heads.base import Head
+    from fedscale.local.augment import Augment
     from fedscale.local.base import Local
     from fedscale.local.optimizers import Optimizer
     from fedscale.merge.base import Merge
@@ -104,6 +105,7 @@ _MODULE_OF = {
     "Backbone": "models.base",
     "Prompts": "models.base",
     "crops_and_flips": "models.full.augment",
+    "Augment": "local.augment",
     "Local": "local.base",
     "Optimizer": "local.optimizers",
     "Merge": "merge.base",
@@ -124,6 +126,7 @@ _MODULE_OF = {
 __all__ = [
     "Algorithm",
     "Attack",
+    "Augment",
     "Axis",
     "Backbone",
     "Benchmark",

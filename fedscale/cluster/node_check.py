@@ -1,4 +1,4 @@
-"""Check that a node can do the driver's job: the same versions, imports and store.
+"""Check that a node can do the driver's job: the same versions, imports, data and store.
 
 A node that joins later checks itself before it coordinates a run. During its first seconds, it can
 still host a further worker of another node's run.
@@ -11,11 +11,12 @@ import json
 import os
 import pickle
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from fedscale.data.custom.lazy_samples import UnreadableSampleError
 from fedscale.store.history import provenance
 from fedscale.store.io import files
 
@@ -38,6 +39,7 @@ class NodeCheck:
         packages: The driver's packages that custom code imports inside functions.
         results: The sweep's folder.
         marker: A file that the driver has just written to that folder.
+        problems: Ray's references to the runs' data, some of which may be read from files.
         allows_other_libraries: Whether libraries may differ in more than their patch version.
     """
 
@@ -48,6 +50,7 @@ class NodeCheck:
     results: str
     marker: str
     allows_other_libraries: bool = False
+    problems: tuple[Any, ...] = ()
 
     def prepare_process(self) -> str:
         """Enter the working folder, and return why this process must not train, or ""."""
@@ -93,12 +96,27 @@ def _inspect(check: NodeCheck) -> tuple[str, str]:
 
 
 def _find_problem(check: NodeCheck) -> str:
-    if problem := check.prepare_process():
+    if problem := check.prepare_process() or _data_problem(check):
         return problem
     try:
         files.check_writable(check.results)
     except files.StoreError as error:
         return str(error)
+    return ""
+
+
+def _data_problem(check: NodeCheck) -> str:
+    """Return why this node cannot read a dataset with random transforms, or ""."""
+    import ray
+
+    for reference in check.problems:
+        try:
+            ray.get(reference).dataset._check_readable()
+        except UnreadableSampleError as error:
+            return str(error)
+        except ray.exceptions.RaySystemError as error:  # Unpickling has failed.
+            cause = str(error).strip().splitlines()[-1]
+            return f"it cannot load your dataset ({cause}); install the driver's packages"
     return ""
 
 
@@ -115,7 +133,9 @@ def on_node(node_id: str, function: Any) -> Any:
 
 
 @contextmanager
-def node_check(results: str, runs: Sequence[RunConfig]) -> Iterator[NodeCheck]:
+def node_check(
+    results: str, runs: Sequence[RunConfig], problems: Iterable[Any] = ()
+) -> Iterator[NodeCheck]:
     """Yield the check for a sweep of `runs`. The caller must hold the lock on `results`."""
     from ray import cloudpickle
 
@@ -132,6 +152,7 @@ def node_check(results: str, runs: Sequence[RunConfig]) -> Iterator[NodeCheck]:
             packages=tuple(sorted(filter(_is_installed, packages))),
             results=results,
             marker=marker,
+            problems=tuple(problems),
         )
     finally:
         with suppress(files.StoreError):  # This also removes the markers of killed drivers.

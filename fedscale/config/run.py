@@ -75,6 +75,7 @@ from fedscale.data.base import Data
 from fedscale.data.checks.image_range import with_default_range
 from fedscale.heads.base import Head
 from fedscale.identity.portable import PortableModel
+from fedscale.local.augment import Augment
 from fedscale.local.base import Local
 from fedscale.local.optimizers import Optimizer
 from fedscale.local.schedulers import Scheduler
@@ -156,6 +157,7 @@ class RunConfig(PortableModel):
     local: SkipValidation[Local]
     optimizer: SkipValidation[Optimizer]
     scheduler: SkipValidation[Scheduler | None] = None
+    augment: SkipValidation[Augment | None] = None
     merge: SkipValidation[Merge]
     server: SkipValidation[ServerOptimizer | None] = None
     graph: SkipValidation[Graph]

@@ -35,6 +35,7 @@ from fedscale.data.base import Data, Dirichlet
 from fedscale.data.catalogue import CATALOGUE
 from fedscale.heads.base import Head, Trained
 from fedscale.local import hetlora, torch_optimizers  # noqa: F401  (to register them)
+from fedscale.local.augment import Augment
 from fedscale.local.base import Local, Train
 from fedscale.local.optimizers import Adam, Optimizer
 from fedscale.local.schedulers import Scheduler
@@ -76,6 +77,7 @@ DEFAULTS: dict[str, Part] = {
     "local": Train(),
     "optimizer": Adam(),
     "scheduler": Scheduler(),
+    "augment": Augment(),
     "merge": OT(),
     "server": ServerSGD(),
     "graph": Regular(),
@@ -107,6 +109,7 @@ BASES: dict[str, type[Part]] = {
         Local,
         Optimizer,
         Scheduler,
+        Augment,
         Merge,
         ServerOptimizer,
         Graph,

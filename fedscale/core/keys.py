@@ -164,6 +164,7 @@ OPTIONAL_SLOTS = (
     "transform",
     "early_stopping",
     "warm_start",
+    "augment",
 )
 """Slots that stay empty unless a method or the user fills them."""
 

@@ -98,6 +98,7 @@ class RunSettings(Protocol):
     local: types.Local | Any
     optimizer: types.Optimizer | Any
     scheduler: types.Component | Any | None
+    augment: types.Component | Any | None
     merge: types.Merge | Any
     graph: types.Graph | Any
     regime: types.Regime | Any

@@ -23,6 +23,7 @@ from fedscale.data.builtin.formats import RawSplit
 from fedscale.data.builtin.layouts import SOURCES
 from fedscale.data.builtin.sources import DataUnavailableError
 from fedscale.data.custom.images import float_images
+from fedscale.data.custom.lazy_samples import LazySamples, map_samples
 from fedscale.data.custom.mapped import stored_channels
 from fedscale.data.custom.values import UINT8_RANGE, PixelRange, resize_to_square
 from fedscale.data.partition.partitioning import Partition, balanced_subset
@@ -33,6 +34,8 @@ __all__ = ["CATALOGUE", "DataUnavailableError", "Dataset", "Domain", "Split", "a
 
 log = logging.getLogger(__name__)
 
+_RANGE_SAMPLES = 512
+"""The number of lazily read images whose extreme values are taken to be black and white."""
 _CHUNK_BYTES = 1 << 21
 """Approximate size of the images that are processed at a time."""
 _SIZE_SETTINGS = {True: "train_size", False: "test_size"}
@@ -81,7 +84,8 @@ class Split:
     """The samples and labels of a training or test set, ordered by domain (source dataset).
 
     Besides images, samples can be float32 features or int64 tokens of any shape, or `Texts`, which
-    the model tokenizes before training.
+    the model tokenizes before training. Those of a dataset with random transforms are
+    `LazySamples`, which are read when they are indexed.
 
     Attributes:
         images: one sample array per domain; for images, uint8 (N_d, H_d, W_d, 3).
@@ -134,6 +138,15 @@ class Split:
             _identities=None if self._identities is None else self._identities[chosen],
         )
 
+    def _holding(self, samples: NDArray[Any]) -> Split:
+        """Return this split of one domain with other `samples`, which are in its order."""
+        return replace(self, images=(samples,), rows=None)
+
+    @property
+    def _is_random(self) -> bool:
+        """Whether the samples come from a dataset with random transforms."""
+        return any(isinstance(images, LazySamples) and images.is_random for images in self.images)
+
     @property
     def _relations(self) -> Relations:
         """What every set that is held out from these samples keeps together."""
@@ -155,6 +168,9 @@ class Split:
         """Whether all samples are grayscale images, stored with three equal channels."""
         if not self.has_images:
             return False
+        first: Any = self.images[0]
+        if isinstance(first, LazySamples):  # A transform may add colour to equal channels.
+            return all(reader.is_grey for reader in first.readers)
         # Images that store only one channel need no check.
         stored_rgb = [images for images in self.images if stored_channels(images) is images]
         return all(
@@ -205,6 +221,10 @@ def _has_equal_channels(images: NDArray[np.uint8]) -> bool:
 def _in_chunks(images: NDArray[np.uint8]) -> list[NDArray[np.uint8]]:
     images_per_chunk = max(1, _CHUNK_BYTES // max(1, images[:1].nbytes))
     return np.split(images, range(images_per_chunk, len(images), images_per_chunk))
+
+
+def _range_samples(images: Any) -> Any:
+    return images[images.spread_rows(_RANGE_SAMPLES)] if isinstance(images, LazySamples) else images
 
 
 def _take(samples: NDArray[Any], rows: NDArray[np.integer[Any]]) -> NDArray[Any]:
@@ -321,6 +341,15 @@ class Dataset:
         half_range = np.full_like(mean_image, (white - black) / 2)
         return self._with_splits(scale=Scale(mean_image, half_range))
 
+    def _check_readable(self) -> None:
+        """Raise a BadDataError if this process cannot read samples that stay in their files."""
+        arrays: dict[int, Any] = {
+            id(array): array for array in self.train.images + self.test.images
+        }
+        for array in arrays.values():
+            if isinstance(array, LazySamples):
+                array.check_readable()
+
     def _with_splits(self, **fields: Any) -> Dataset:
         """Return a copy in which both splits have the given field values."""
         return replace(self, train=replace(self.train, **fields), test=replace(self.test, **fields))
@@ -329,7 +358,7 @@ class Dataset:
         """Apply `function` to each array of inputs. Arrays that the splits share stay shared."""
         splits = self.train, self.test
         arrays = {id(array): array for split in splits for array in split.images}
-        mapped = {key: function(array) for key, array in arrays.items()}
+        mapped = {key: map_samples(function, array) for key, array in arrays.items()}
 
         def converted(split: Split) -> Split:
             return replace(split, images=tuple(mapped[id(array)] for array in split.images))
@@ -344,7 +373,7 @@ class Dataset:
             return self._map_inputs(convert)._with_splits(scale=None)
         arrays = {id(array): array for split in (self.train, self.test) for array in split.images}
         # `bounds` has the values that become black and white.
-        bounds: Any = float_images.channel_range(list(arrays.values()))
+        bounds: Any = float_images.channel_range([*map(_range_samples, arrays.values())])
         pixels = self._map_inputs(lambda images: float_images.to_pixels(images, *bounds))
         return replace(pixels._with_splits(scale=None), black_white=bounds)
 

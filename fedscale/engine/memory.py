@@ -11,6 +11,7 @@ import numpy as np
 from fedscale.config import RunConfig
 from fedscale.core.lazy import with_float32_default
 from fedscale.data.catalogue import Dataset
+from fedscale.data.custom.lazy_samples import LazySamples
 from fedscale.engine.errors import ClientFailedError
 from fedscale.engine.footprint import MemoryEstimate, PayloadSizes, dense_reason, footprint
 from fedscale.engine.measured_sizes import architecture_key, measured
@@ -49,14 +50,17 @@ def _data_bytes(run: RunConfig, dataset: Dataset) -> int:
     from fedscale.local.ondemand import MAX_CACHE_BYTES  # This imports torch.
 
     # `images` has one array of samples per source dataset. An array that both splits share counts
-    # once, and a memory-mapped one does not count, because it stays on disk.
+    # once, and a memory-mapped or lazy one does not count, because it stays on disk.
     arrays = {id(array): array for split in (dataset.train, dataset.test) for array in split.images}
-    total = sum(array.nbytes for array in arrays.values() if not isinstance(array, np.memmap))
+    in_memory = [
+        array for array in arrays.values() if not isinstance(array, np.memmap | LazySamples)
+    ]
+    total = sum(array.nbytes for array in in_memory)
 
     train_bytes = sum(array.nbytes for array in dataset.train.images)
     # A protocol offers the tag "all clients" if it does not sample clients.
     all_clients_train = "all clients" in run.regime.offers
-    if all_clients_train and train_bytes <= MAX_CACHE_BYTES:
+    if all_clients_train and train_bytes <= MAX_CACHE_BYTES and not dataset.train._is_random:
         # Workers then hold up to three copies of the samples: gathered, preprocessed and cached.
         total += 3 * train_bytes
 

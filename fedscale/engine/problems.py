@@ -22,6 +22,7 @@ from fedscale.data import catalogue, image_hashes
 from fedscale.data.catalogue import Dataset, Split
 from fedscale.data.checks import image_range
 from fedscale.data.custom import loading
+from fedscale.data.custom.lazy_samples import UnreadableSampleError
 from fedscale.data.format_statistics import PUBLIC, shared_statistics
 from fedscale.data.partition import client_splits, partitioning
 from fedscale.data.saved_format import InputFormat, check_target_scale, conform, without_outputs
@@ -111,11 +112,14 @@ def _load_in_format(run: RunConfig, input_format: InputFormat) -> Problem:
 
     try:
         dataset = run.data.load()
+        dataset._check_readable()
         # A language model has `model_files`, and other pretrained models have arrays of `weights`.
         model_files = run.backbone.fetch_model_files(run)
         weights = run.backbone.arrays()
     except (catalogue.DataUnavailableError, WeightsUnavailableError, UnknownModelError) as error:
         raise ConfigError(str(error)) from None
+    except UnreadableSampleError as error:
+        raise ConfigError(f"data: {error}") from None
     try:
         dataset = client_fit.with_fitted_inputs(run, dataset)
         # The backbone converts the samples to the form that it needs, for example by tokenizing.

@@ -168,6 +168,7 @@ class ClientWorker:
             if self._trains:
                 devices.configure_memory(self.device)
             self._forget_run()
+            problem.dataset._check_readable()
             self._build_learner(run, problem, precision)
             partition = Partition.of(rows)
             self.context = RunContext(

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Any
 
 import numpy as np
 from torch import Tensor
@@ -38,6 +39,43 @@ def crop_and_flip(images: np.ndarray, shifts: np.ndarray, flips: np.ndarray) -> 
     samples = np.arange(len(images))
     # Pixel (i, j) of crop n is images[n, rows[n, i], columns[n, j]].
     return images[samples[:, None, None], rows[:, :, None], columns[:, None]]
+
+
+def crop_images(images: np.ndarray, shifts: np.ndarray, flips: np.ndarray) -> np.ndarray:
+    """Apply `crop_and_flip` to a dataset's byte or float images, in their own layout."""
+    augment = partial(crop_and_flip, shifts=shifts, flips=flips)
+    # `transform` applies `augment` to a channels-last view, and restores the layout.
+    return augment(images) if images.dtype == np.uint8 else float_images.transform(images, augment)
+
+
+def crop_masks(masks: Tensor, shifts: np.ndarray, flips: np.ndarray) -> Tensor:
+    """Crop and flip segmentation masks (N, H, W) like their images."""
+    return _crop_and_flip_tensor(masks, shifts, flips, height_axis=1)
+
+
+def move_generators(clients: Clients, order: np.ndarray) -> list[np.random.Generator]:
+    """Return each client's generator for this round, in the `order` of the mini-batches."""
+    return [
+        seeds.component_stream(
+            clients.run.seed, "<augmentation>", clients.step.seed_round, clients.ids[index]
+        )
+        for index in order.tolist()
+    ]
+
+
+def draw_moves(
+    local: Any, generators: Sequence[np.random.Generator], counts: Sequence[int]
+) -> tuple[np.ndarray, np.ndarray]:
+    """Draw the shifts and flips of the clients' mini-batches, whose sizes are `counts`."""
+    # Clients that have finished are missing from the end of `counts`.
+    generators_and_counts = zip(generators, counts, strict=False)
+    # Each image gets three numbers in [0, 1). They decide its vertical shift, its horizontal shift
+    # and whether it is flipped.
+    draws = np.concatenate([rng.random((count, 3)) for rng, count in generators_and_counts])
+    num_shifts = 2 * local.random_crop + 1  # from −random_crop to +random_crop pixels
+    shifts = (draws[:, :2] * num_shifts).astype(np.int64) - local.random_crop
+    flips = (draws[:, 2] < _FLIP_PROBABILITY) & local.random_flip
+    return shifts, flips
 
 
 def _crop_and_flip_tensor(
@@ -127,28 +165,14 @@ class Augmenter:
             all_positions = np.concatenate([*positions])
             self.samples = np.empty(all_positions.max(initial=0) + 1, np.int64)
             self.samples[all_positions] = np.concatenate([*samples])
-        # Each client has its own generator for this round, listed in the order of the mini-batches.
-        self.generators = [
-            seeds.component_stream(
-                clients.run.seed, "<augmentation>", clients.step.seed_round, clients.ids[index]
-            )
-            for index in order.tolist()
-        ]
+        self.generators = move_generators(clients, order)
 
     def __call__(self, positions: np.ndarray, counts: Sequence[int]) -> Tensor:
         """Return randomly cropped and flipped model inputs for the samples at `positions`.
 
         The clients' mini-batches are concatenated; `counts` gives their sizes.
         """
-        local = self.clients.run.local  # the settings of local training
-        # Clients that have finished are missing from the end of `counts`.
-        generators_and_counts = zip(self.generators, counts, strict=False)
-        # Each image gets three numbers in [0, 1). They decide its vertical shift, its horizontal
-        # shift and whether it is flipped.
-        draws = np.concatenate([rng.random((count, 3)) for rng, count in generators_and_counts])
-        num_shifts = 2 * local.random_crop + 1  # from −random_crop to +random_crop pixels
-        shifts = (draws[:, :2] * num_shifts).astype(np.int64) - local.random_crop
-        flips = (draws[:, 2] < _FLIP_PROBABILITY) & local.random_flip
+        shifts, flips = draw_moves(self.clients.run.local, self.generators, counts)
         self._last_moves = shifts, flips
         # If possible, the cached inputs are cropped on their device.
         if self.load_inputs is not None and self.height_axis is not None:
@@ -164,14 +188,7 @@ class Augmenter:
         training_set = self.clients._unrestricted.dataset.train
         # Each group comes from one source dataset, because these may differ in image size.
         for batch_indices, images in training_set.groups(self.samples[positions]):
-            augment = partial(
-                crop_and_flip, shifts=shifts[batch_indices], flips=flips[batch_indices]
-            )
-            if images.dtype == np.uint8:
-                augmented = augment(images)
-            else:
-                # `transform` applies `augment` to a channels-last view, and restores the layout.
-                augmented = float_images.transform(images, augment)
+            augmented = crop_images(images, shifts[batch_indices], flips[batch_indices])
             preprocessed = self.clients.model.inputs(augmented)
             if len(preprocessed) == len(positions):  # The group is the whole batch.
                 return preprocessed.contiguous()
@@ -187,4 +204,4 @@ class Augmenter:
         if not are_masks:
             return labels
         shifts, flips = self._last_moves
-        return _crop_and_flip_tensor(labels, shifts, flips, height_axis=1)
+        return crop_masks(labels, shifts, flips)

@@ -2,7 +2,7 @@
 
 `plan_batches` returns a schedule and a loader. For each optimizer step, the schedule yields the
 rows (sample indices) of all clients' mini-batches, concatenated, and the size of each mini-batch.
-The loader turns these into inputs and labels, with random crops and flips if the run uses them.
+The loader turns these into inputs and labels, with any augmentation that the run uses.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from fedscale.local.base import Local
 from fedscale.local.batching import BatchSchedule, current_batch
 from fedscale.local.ondemand import OnDemand
 from fedscale.local.poisson import PoissonSchedule, uses_dp_sgd
+from fedscale.local.random_batches import RandomBatches, has_random_transforms
 from fedscale.tasks.base import as_targets
 
 
@@ -91,11 +92,14 @@ def plan_batches(
     else:
         schedule = BatchSchedule(scheduled_rows, active, local, streams, step_limits, clients.model)
 
+    # Augmentation may need the dataset's raw samples. Besides each client's rows in `data`, it
+    # therefore gets the indices of the same samples in the whole training set.
+    training_set_indices = clients.rows if pooled_indices is None else pooled_indices
+    if has_random_transforms(clients.run, clients._unrestricted.dataset.train):
+        load = RandomBatches(clients, data.labels, data.rows, training_set_indices, schedule.order)
+        return schedule, load
     augmenter = None
     if local.random_crop or local.random_flip:
-        # The augmenter may have to crop the dataset's raw images. Besides each client's rows in
-        # `data`, it therefore gets the indices of the same samples in the whole training set.
-        training_set_indices = clients.rows if pooled_indices is None else pooled_indices
         augmenter = Augmenter(
             clients,
             positions=data.rows,

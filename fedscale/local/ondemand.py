@@ -9,6 +9,7 @@ indexed like one, and the functions after it accept both.
 
 from __future__ import annotations
 
+import math
 import warnings
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
@@ -30,6 +31,8 @@ from fedscale.models.passes import collect_scores
 
 MAX_CACHE_BYTES = 2**30
 """CPU workers cache a split's inputs if these, or its raw samples, fit in this many bytes."""
+MAX_LAZY_CACHE_BYTES = 2**24
+"""The same limit for the samples of a dataset with random transforms, which stay in its files."""
 ON_DEMAND_BATCH = 128
 """Number of samples preprocessed at once when iterating over on-demand inputs."""
 
@@ -128,6 +131,10 @@ def load_inputs(
     inputs = OnDemand(split, rows, prepare)
     # One preprocessed sample shows the size, dtype and device of all inputs.
     example = inputs[:1]
+    is_sample_sized = example.numel() >= math.prod(split.images[0].shape[1:]) / 4
+    if split._is_random and is_sample_sized:  # A frozen model's features are still worth caching.
+        is_small = example.nbytes * len(split) <= MAX_LAZY_CACHE_BYTES
+        return _fill_cache(inputs, like=example) if is_small else inputs
     if not example.is_cuda:
         return _load_on_cpu(inputs, example)
 
@@ -160,7 +167,7 @@ def _load_on_cpu(inputs: OnDemand, example: Tensor) -> Tensor | OnDemand:
     """
     split = inputs.split
     raw_bytes = sum(images.nbytes for images in split.images)  # one array per source dataset
-    if raw_bytes <= MAX_CACHE_BYTES:
+    if raw_bytes <= MAX_CACHE_BYTES and not split._is_random:
         # Inputs that stay uint8 need only be copied, and copying is faster in small batches. All
         # other inputs are preprocessed in a single call.
         if example.dtype == torch.uint8:

@@ -83,8 +83,8 @@ class NTK(Merge):
     """Number of candidate integration times: `time`, `time`/2, `time`/4 and so on."""
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
-        """Return the components that NTK-DFL does not use: the local update and the optimizer."""
-        return ("local", "optimizer")
+        """Return the components that NTK-DFL does not use, which are those of local training."""
+        return ("local", "optimizer", "augment")
 
     def check(self, run: RunSettings) -> None:
         """Reject personalized classifier heads, because NTK-DFL averages whole models."""

@@ -7,6 +7,7 @@ from fedscale.core.keys import NOISE_SOURCE_KEYS
 _EXPERIMENT_SLOTS = (
     "task",
     "data",
+    "augment",
     "backbone",
     "lora",
     "graph",

@@ -68,6 +68,10 @@ class _TriggeredSplit(Split):
         subset: Any = super().at(chosen)
         return replace(subset, clean=self.clean.at(chosen), stamped=self.stamped[chosen])
 
+    def _holding(self, samples: np.ndarray) -> Split:
+        held: Any = super()._holding(samples)
+        return replace(held, clean=self.clean._holding(samples))
+
     def groups(self, indices: np.ndarray) -> Iterator[tuple[np.ndarray, np.ndarray]]:
         size = len(self.pattern)
         stamped = self.stamped[np.asarray(indices, np.int64)]

@@ -30,6 +30,7 @@ EXAMPLES = {
     "backbone.name=FILE.py:FUNCTION": "custom.py:make",
     "algorithm.name=FILE.py:CLASS": "custom.py:Twice",
     "transform.name=FILE.py:CLASS": "custom.py:Half",
+    "augment.name=FILE.py:NAME": "custom.py:turn",
 }
 """Examples of the component names that are patterns."""
 
@@ -344,6 +345,9 @@ class Twice(fs.Algorithm):
 class Half(fs.Transform):
     def apply(self, update, rng):
         return update / 2
+
+def turn(image):
+    return image.rotate(10)
 """
 
 

@@ -24,7 +24,7 @@ PAGES = [
     *sorted(ROOT.glob("docs/guide/*.md")),
     *sorted(ROOT.glob("docs/reference/*.md")),
 ]
-USERS_SETTINGS = {"algorithm.api_token"} | {
+USERS_SETTINGS = {"algorithm.api_token", "optimizer.alpha", "optimizer.betas"} | {
     f"metric.{option}"
     for option in ("average", "beta", "labels", "pos_label", "weights", "zero_division")
 }

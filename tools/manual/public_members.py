@@ -11,6 +11,7 @@ MEMBERS = {
         client_loss metrics""",
     "Attack": "relabel corrupt craft omniscient changes_updates faulty attacked",
     "Axis": "of searched choices",
+    "Augment": "build",
     "Backbone": "frozen predicts_tokens learner check_data width_arguments",
     "Client": """label_counts dataset loader optimizer train model state lr loss predict new_model
         log warn public_loader neighbours count_bytes step shared_rng""",

@@ -23,6 +23,7 @@ LEARNING_RATE = "local.lr"
 SCHEDULE = "local.lr_schedule"
 """The condition that stands for warm-up, decay and the schedule together."""
 WEIGHT_DECAY = "optimizer.weight_decay"
+AUGMENTATION_KEYS = ("local.random_crop", "local.random_flip", "augment.name")
 ALL_CONDITIONS = frozenset({*CONDITIONS, LEARNING_RATE})
 
 Extremes = tuple[float, ...]
@@ -102,6 +103,7 @@ def active_conditions(run: Any) -> list[str]:
         SCHEDULE: is_scheduled and training_rounds(run) > 1,
         "local.random_crop": local.random_crop,
         "local.random_flip": local.random_flip,
+        "augment.name": run.augment,
     }
     return [key for key in CONDITIONS if is_active[key]]
 
@@ -146,7 +148,7 @@ def condition_warnings(run: Any, effort: Effort) -> list[str]:
             "tuning have no effect; use client.lr as the learning rate, or client.optimizer()"
         )
 
-    if augmentation_keys := [key for key in ignored if key.startswith("local.random_")]:
+    if augmentation_keys := [key for key in ignored if key in AUGMENTATION_KEYS]:
         warnings.append(
             f"the algorithm does not use {' or '.join(augmentation_keys)}; train on "
             "client.loader() with augment=True"

@@ -36,7 +36,7 @@ from torch import Tensor, nn
 
 from fedscale.algorithms.runtime import backward, features, values
 from fedscale.algorithms.runtime.activity import Activity
-from fedscale.algorithms.runtime.effort import LEARNING_RATE, SCHEDULE
+from fedscale.algorithms.runtime.effort import AUGMENTATION_KEYS, LEARNING_RATE, SCHEDULE
 from fedscale.algorithms.runtime.environment import Environment
 from fedscale.algorithms.runtime.fixed_layers import split_off_fixed_layers
 from fedscale.algorithms.runtime.loader import FIRST_BLOCK_BYTES, Loader, Samples, sample_order
@@ -62,6 +62,7 @@ from fedscale.local.batching import current_batch
 from fedscale.local.clients import Clients
 from fedscale.local.epochs import count_steps, epoch_size
 from fedscale.local.poisson import hides_sample_counts
+from fedscale.local.random_batches import has_random_transforms
 from fedscale.local.sgd import scheduled_optimizer
 from fedscale.tasks.base import as_targets
 from fedscale.updates.isolation import without_data
@@ -598,7 +599,8 @@ class Client(Party):
             drop_last: whether to leave out a smaller last batch. By default, a training loader
                 follows `local.drop_last` and skips a single sample that BatchNorm would refuse,
                 and a loader without `shuffle` or `augment` keeps all samples.
-            augment: whether to apply `local.random_crop` and `local.random_flip`.
+            augment: whether to apply the random transforms of the dataset, of the setting
+                `augment`, and of `local.random_crop` and `local.random_flip`.
             indices: the positions of the samples to load, from 0, or a boolean mask; by default
                 all. Both refer to the order of `dataset` and of `shuffle=False`.
         """
@@ -727,8 +729,7 @@ class Client(Party):
         # An epoch may be cut short by `local.steps`, by the protocol's limits for single clients,
         # or by mixing after every mini-batch.
         has_step_limit = local.steps or self._step.step_limits or self._step._position.batch
-        is_augmented = run.local.random_crop or run.local.random_flip
-        if not run.fast_paths or not repeats_samples or has_step_limit or is_augmented:
+        if not run.fast_paths or not repeats_samples or has_step_limit or self._is_augmented:
             return None
         if run.devices:  # Simulated time counts the operations of the method as it is written.
             return None
@@ -816,13 +817,19 @@ class Client(Party):
 
     # Loading the client's samples
 
+    @property
+    def _is_augmented(self) -> bool:
+        """Whether a training sample differs each time that it is loaded."""
+        run = self._environment.run
+        crops_or_flips = bool(run.local.random_crop or run.local.random_flip)
+        return crops_or_flips or has_random_transforms(run, self._environment.train_split)
+
     def _new_dataset(self, augment: bool) -> Samples:
         """Return the client's samples as a dataset that loads them on demand."""
         environment = self._environment
-        local = environment.run.local
         inputs, _, rows = self._stored_samples
         load = self._load_augmented if augment else self._new_load_function(augment=False)
-        is_augmented = augment and (local.random_crop or local.random_flip)
+        is_augmented = augment and self._is_augmented
 
         # `get_rows()` returns the order in which a hook sees the samples: with [2, 0, 1], the
         # hook's `dataset[0]` is the client's sample 2. Samples that are sorted by class may be
@@ -862,7 +869,7 @@ class Client(Party):
         activity = self._activity
         inputs, labels, rows = self._stored_samples
         load_and_augment = None
-        if augment and (local.random_crop or local.random_flip):
+        if augment and self._is_augmented:
             stored = self._own_view.data.stored
             # `plan_batches` returns two things: a schedule of batches, and a function that loads
             # and augments a batch. Only the function is needed, because the hook chooses its own
@@ -877,7 +884,7 @@ class Client(Party):
             if load_and_augment:
                 # The second argument has the batch size of each client, of which there is one.
                 x, y = load_and_augment(chosen, [len(chosen)])
-                activity.effort.applied.update(("local.random_crop", "local.random_flip"))
+                activity.effort.applied.update(AUGMENTATION_KEYS)
             else:
                 x = load_rows(inputs, chosen)
                 y = load_rows(labels, chosen)

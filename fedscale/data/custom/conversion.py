@@ -6,7 +6,8 @@ cover the training, test and validation splits in that order, as far as they exi
 
 A split's samples, its `items`, are an array or one of four containers: undecoded image files
 (`EncodedImages`), a table's input columns (`Frame`), one array per model input (`InputArrays`), or
-`Texts`. `convert_samples` has a case for each.
+`Texts`. `convert_samples` has a case for each. The `LazySamples` of a dataset with random
+transforms have their own module, `lazy_conversion`.
 
 Along the way, the conversion collects notes, which are messages for the user. An empty note is
 ignored.
@@ -21,7 +22,7 @@ from typing import Any
 import numpy as np
 
 from fedscale.data.checks.overlap import DATES, FOLDS, GROUP_HASHES, GROUPS, INPUTS, RELATED
-from fedscale.data.custom import labels, offsets
+from fedscale.data.custom import labels, lazy_conversion, offsets
 from fedscale.data.custom.identities import (
     find_groups,
     group_hashes,
@@ -33,6 +34,7 @@ from fedscale.data.custom.identities import (
 from fedscale.data.custom.images.decoding import Decoder
 from fedscale.data.custom.images.float_images import UNROUNDED
 from fedscale.data.custom.joining import join_images
+from fedscale.data.custom.lazy_samples import LazySamples
 from fedscale.data.custom.masks.mask_encoding import UNSTATED, MaskEncoding
 from fedscale.data.custom.masks.masks import are_masks, encode_masks, match_images
 from fedscale.data.custom.metadata import DEFAULT_OPTIONS, ReadOptions, UserData
@@ -103,6 +105,7 @@ def convert_splits(
         _validation: the validation split of a dataset that also has a test split.
         _options: supplies the groups, `keep_columns` and `folds`.
     """
+    train, (test, _validation) = lazy_conversion.settle_splits(train, [test, _validation])
     given_splits = existing_splits(train, test, _validation)
     splits, groups = choose_inputs(given_splits, _options)
     test = splits[1] if test else None
@@ -190,10 +193,15 @@ def _convert_inputs(
     """Convert and check the inputs. A table's encoders are fitted to the `training` rows."""
     train, test, validation = (*splits, None, None)[:3]
     assert train is not None
-    if _are_windows(splits, encoded):
+    if any(isinstance(split.items, LazySamples) for split in splits) and not text:
+        samples = lazy_conversion.convert_lazy(splits)
+    elif _are_windows(splits, encoded):
         samples = _join_windows(splits)
     else:
         samples = convert_samples(train, test, training, text, validation)
+    if isinstance(samples.items, LazySamples) and encoded.labels_are == "masks":
+        assert encoded.targets is not None
+        lazy_conversion.track_masks(samples.items, splits, encoded.targets)
     if options.keep_columns and not samples.names:
         raise BadDataError(
             f"data.keep_columns={options.keep_columns}: the inputs are texts, which cannot be "
@@ -211,10 +219,10 @@ def _match_masks(
     encoded: labels.EncodedLabels, samples: Samples, side: int
 ) -> labels.EncodedLabels:
     """Check that the masks have the size of the images, and resize them to `side`."""
-    if encoded.labels_are != "masks" or not isinstance(samples.items, np.ndarray):
+    if encoded.labels_are != "masks" or not isinstance(samples.items, np.ndarray | LazySamples):
         return encoded
     assert encoded.targets is not None
-    return replace(encoded, targets=match_images(encoded.targets, samples.items, side))
+    return replace(encoded, targets=match_images(encoded.targets, samples.items[:1], side))
 
 
 def _relation_identities(found: Finding, total: int) -> dict[str, np.ndarray]:

@@ -20,6 +20,7 @@ import numpy as np
 
 from fedscale.core.containers.slicing import batch_slices
 from fedscale.core.machine import cpu_count
+from fedscale.data.custom.lazy_samples import LazySamples
 from fedscale.data.custom.table import EncodedImages, RawSplit, normalize_name
 from fedscale.data.custom.tables.frame import Frame
 from fedscale.data.custom.text.texts import Texts
@@ -113,12 +114,14 @@ def _chunks(arrays: Sequence[np.ndarray | None]) -> Iterator[bytes | memoryview]
             yield np.ascontiguousarray(rows, dtype).view(np.uint8).data
 
 
-def content_arrays(items: np.ndarray | Frame | Texts) -> Iterator[np.ndarray]:
+def content_arrays(items: np.ndarray | Frame | Texts | LazySamples) -> Iterator[np.ndarray]:
     """Yield the arrays from which the samples' content hash is computed."""
     if isinstance(items, Frame):
         yield from items.hashed()
     elif isinstance(items, Texts):
         yield from (items.content, items.ends)  # the UTF-8 bytes, and the offset of each text's end
+    elif isinstance(items, LazySamples):
+        yield from (items.hashes, np.array([reader.recipe for reader in items.readers]))
     else:
         yield items
 

@@ -16,6 +16,7 @@ from fedscale.data.checks.overlap import TOLERATED_SHARE
 from fedscale.data.checks.repeats import equal_pairs, example_rows, exceed_chance
 from fedscale.data.checks.sample_hashes import byte_hashes
 from fedscale.data.custom.labels import similar_names
+from fedscale.data.custom.lazy_samples import LazySamples
 from fedscale.data.custom.mapped import stored_channels
 from fedscale.data.custom.table import BadDataError, RawSplit, name_key
 from fedscale.data.custom.tables.chosen_columns import (
@@ -106,6 +107,8 @@ def input_hashes(samples: Samples, is_built_in: bool, test_size: int) -> np.ndar
     items = stored_channels(samples.items)
     if isinstance(items, Texts):
         hashes = np.fromiter(map(hash, items), np.int64, len(items))
+    elif isinstance(items, LazySamples):
+        hashes = items.hashes
     elif items.nbytes <= MAX_SEARCHED_BYTES:
         hashes = byte_hashes(items).view(np.int64)
     else:

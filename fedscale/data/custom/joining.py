@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedscale.data.custom import labels
+from fedscale.data.custom.lazy_samples import LazySamples
 from fedscale.data.custom.packing import InputArrays
 from fedscale.data.custom.table import (
     CLIENTS,
@@ -215,12 +216,12 @@ def _describe(values: Any, noun: str) -> str:
         return f"the columns {', '.join(sorted(values.columns.column_names))}"
     if isinstance(values, InputArrays):  # It has one array for each input of the model.
         return ", ".join(f"{name}: {_describe(v, noun)}" for name, v in values.arrays.items())
-    if isinstance(values, np.ndarray):
+    if isinstance(values, np.ndarray | LazySamples):
         return _describe_array(values, noun)
     return "texts" if isinstance(values, Texts) else "image files"
 
 
-def _describe_array(values: np.ndarray, noun: str) -> str:
+def _describe_array(values: np.ndarray | LazySamples, noun: str) -> str:
     may_hold_strings = values.dtype.kind in "OSU"  # objects, bytes or Unicode
     if may_hold_strings and any(isinstance(first, str | bytes) for first in values[:1]):
         return "strings"
@@ -239,6 +240,8 @@ def _describe_array(values: np.ndarray, noun: str) -> str:
 def _concatenate(parts: Sequence[Any]) -> Any:
     """Concatenate the clients' samples or labels, which are all of one kind."""
     first = parts[0]
+    if any(isinstance(part, LazySamples) for part in parts):
+        return LazySamples.join(parts)
     if isinstance(first, Texts):
         return Texts.of(text for part in parts for text in part)
     if isinstance(first, InputArrays):

@@ -18,6 +18,7 @@ from fedscale.data.checks.overlap import split_warnings
 from fedscale.data.custom import labels, offsets
 from fedscale.data.custom.folders.layout import as_settings
 from fedscale.data.custom.images.float_images import UNROUNDED
+from fedscale.data.custom.lazy_samples import LazySamples
 from fedscale.data.custom.metadata import DatasetMetadata, UserData
 from fedscale.data.custom.site_checks import compare_sites, dropped_clients_note
 from fedscale.data.custom.table import (
@@ -34,6 +35,8 @@ from fedscale.data.size_limits import check_padding
 
 _MAX_SCALE_ROWS = 2_000_000
 """Maximum number of training rows from which `data.scale=auto` is decided."""
+_MAX_LAZY_SCALE_ROWS = 128
+"""The same number for samples that have to be read from the user's dataset."""
 
 
 def build_dataset(
@@ -250,6 +253,9 @@ def _is_in_scale(items: Any, testing: np.ndarray, is_regression: bool) -> bool:
         return True
     if is_regression:
         return False
+    if isinstance(items, LazySamples):
+        examples = items[subsample(~testing, _MAX_LAZY_SCALE_ROWS)]
+        return FeatureStatistics.of(examples, np.arange(len(examples))).in_scale
     rows = subsample(~testing, _MAX_SCALE_ROWS)  # These are indices of training samples.
     training = items.train if isinstance(items, Concatenation) else items
     return FeatureStatistics.of(training, rows).in_scale

@@ -37,6 +37,7 @@ CONDITIONS = {
     "local.lr_schedule": "the learning rate schedule",
     "local.random_crop": "random cropping",
     "local.random_flip": "random flipping",
+    "augment.name": "the augmentation",
 }
 """The settings that the `runs` column `ignored_conditions` may list, with the words for each."""
 

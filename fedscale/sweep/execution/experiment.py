@@ -108,7 +108,8 @@ def run_stages(first: Stage, later_stages: Stages, stop: StopHandler) -> None:
     with ExitStack() as stack:
         if first.address != "local":
             folder = files.join(first.context.root, first.context.sweep)
-            check = stack.enter_context(node_check(folder, first.examples))
+            problems = first.context.problems.values()
+            check = stack.enter_context(node_check(folder, first.examples, problems))
             nodes.admit(check, is_autoscaled=bool(capacity.autoscaler_nodes(first.address)))
         stage: Stage | None = first
         while stage is not None:

@@ -40,6 +40,7 @@ def _partition_check_key(run: RunConfig) -> tuple[object, ...]:
         run.seed,
         type(run.head),  # A kind of classifier head may reject the clients' label counts.
         run.early_stopping,  # Early stopping needs clients with validation samples.
+        run.augment,  # A transform must suit the images.
         run.privacy and run.privacy._is_noise_stated,  # A mechanism may refuse to add no noise.
     )
 

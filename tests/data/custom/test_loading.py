@@ -776,21 +776,6 @@ def test_12_bit_image_files_keep_their_contrast():
     assert {*np.unique(data.train.images[0])} == {*np.unique(images)}
 
 
-class Cropped(torch.utils.data.Dataset):
-    """Returns a different sample on every access, like a dataset with random transforms."""
-
-    def __len__(self):
-        return 40
-
-    def __getitem__(self, number):
-        return torch.rand(4), number % 2
-
-
-def test_random_transforms_are_reported(caplog):
-    mlp(data=Cropped())
-    assert "applies random transforms" in caplog.text
-
-
 class Scans:
     """A dataset of 16-bit PIL images."""
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
 import numpy as np
@@ -19,6 +19,7 @@ from fedscale.data.custom import hashing, hub
 from fedscale.data.custom.conversion import convert_splits, existing_splits
 from fedscale.data.custom.images.decoding import Decoder
 from fedscale.data.custom.joining import Tables
+from fedscale.data.custom.lazy_samples import map_samples
 from fedscale.data.custom.masks.mask_encoding import ANY_VALUE, AmbiguousMasksError
 from fedscale.data.custom.masks.mask_pixels import fit_masks
 from fedscale.data.custom.masks.masks import are_masks
@@ -267,7 +268,7 @@ def select(sha: str, options: ReadOptions) -> UserData:
         raise BadDataError(TEXT_NOT_IMAGES.format(options.side))
     key = f"{sha}-{options.side}"
     if key not in held:
-        items = resize_to_square(data.items, options.side)
+        items = map_samples(partial(resize_to_square, side=options.side), data.items)
         # `in_scale` says that the samples can be used without standardization.
         metadata = replace(
             data.metadata, shape=items.shape[1:], dtype=str(items.dtype), in_scale=True
