@@ -36,6 +36,7 @@ nav:
       - Write a method: guide/method.md
       - Train without a server: guide/gossip.md
       - Your data and model: guide/data.md
+      - Port a PyTorch project: guide/pytorch.md
       - Compare fairly: guide/compare.md
       - From results to a paper: guide/paper.md
       - Run on a cluster: guide/clusters.md

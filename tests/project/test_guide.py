@@ -16,7 +16,7 @@ from fedscale.sweep.options import run_command
 from tests.project.test_docs import commands
 
 GUIDE = Path(__file__).parents[2] / "docs/guide"
-PAGES = ("first-sweep", "method", "gossip", "data", "compare", "paper", "clusters")
+PAGES = ("first-sweep", "method", "gossip", "data", "pytorch", "compare", "paper", "clusters")
 SHORTENED = {"--tune 12 --name": "--tune 2 rounds=2 --name", "rounds=10 graph": "rounds=1 graph"}
 WORD = r"[a-zA-Z][a-zA-Z.]{3,}"
 SCORE = r"(\d+\.\d) [±%]"
@@ -62,6 +62,7 @@ def test_the_guide_ends_with_a_pdf(cache, without_ray, monkeypatch, capsys, tmp_
     monkeypatch.setenv("COLUMNS", "200")
     monkeypatch.setattr(duration, "BUDGET", 40.0)  # The last page shows a timed dry run.
     monkeypatch.delitem(sys.modules, "mine", raising=False)
+    monkeypatch.syspath_prepend(tmp_path)  # `python SCRIPT` finds the modules beside the script.
     assert {path.stem for path in GUIDE.glob("*.md")} == {"installation", *PAGES}
     for page in PAGES:
         monkeypatch.chdir(tmp_path)
