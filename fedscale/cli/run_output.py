@@ -100,8 +100,18 @@ def _format_evaluation(record: dict[str, Any], config: RunConfig) -> str:
     return line + "".join(f"  {title} {value:.4g}" for title, value in extras if value is not None)
 
 
+def _guarantee(result: Run) -> str:
+    """Return what a table's caption says about this run's privacy."""
+    import pandas as pd
+
+    from fedscale.report.notes import guarantee
+
+    row = result.config.flat() | {key: result.summary[key] for key in ("run_id", "warnings")}
+    return guarantee.phrase(pd.DataFrame([row]), result.rounds)
+
+
 def print_outcome(result: Run, console: Console) -> None:
-    """Print a finished run's clusters, best round and status."""
+    """Print a finished run's clusters, best round, privacy guarantee and status."""
     summary = result.summary
     if len(result.clusters):
         # The table has one row per candidate clustering, of which the run has chosen one. Its
@@ -114,4 +124,6 @@ def print_outcome(result: Run, console: Console) -> None:
             f"best round on validation data: {summary['round']} of {summary['steps']}  "
             f"{_format_evaluation(summary, result.config)}"
         )
+    if result.config.privacy:
+        console.print(f"privacy: {_guarantee(result)}")
     console.print(f"run_id {summary['run_id']}: {summary['status']}")

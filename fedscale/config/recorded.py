@@ -24,6 +24,7 @@ from fedscale.core.containers.mappings import without
 from fedscale.core.credentials import is_placeholder
 from fedscale.core.keys import LATER, fill_added_settings, selector_key
 from fedscale.core.part import CORRECTION_PREFIX, Part
+from fedscale.store.history.versions import is_code_hash
 from fedscale.store.migrations import old_configs
 
 
@@ -131,6 +132,22 @@ def _stored_class(slot: str, name: str, code: str, custom_component: Any) -> typ
     return built_in_class or type(resolve_component(slot, DEFAULTS[slot], custom_component))
 
 
+def _require_custom_components(tree: Mapping[str, Any], own: Mapping[str, Any]) -> None:
+    """Name all missing custom components in one error, if there are several."""
+    missing = []
+    for slot in BASES:
+        written = tree.get(slot)
+        is_custom = isinstance(written, Mapping) and is_code_hash(written.get("code"))
+        if is_custom and slot not in own and not is_sklearn_metric(str(tree[slot].get("name"))):
+            missing.append(slot)
+    if len(missing) > 1:
+        arguments = ", ".join(f"{slot}=…" for slot in missing)
+        raise ConfigError(
+            "stored code is never executed, so the run's custom code cannot be restored; pass it "
+            f"again as {arguments}, giving either the objects or 'FILE.py:Name'"
+        )
+
+
 def from_json(text: str, **own: Any) -> RunConfig:
     """Rebuild a configuration from the output of `RunConfig.json_text`.
 
@@ -161,6 +178,7 @@ def from_json(text: str, **own: Any) -> RunConfig:
                 f"{unexpected[0]}={own[unexpected[0]]}: the run has no such component "
                 "in its stored configuration; remove this keyword argument"
             )
+        _require_custom_components(tree, own)
         parts = {
             slot: restore_component(slot, tree[slot], own.get(slot))
             for slot in BASES

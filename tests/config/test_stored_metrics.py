@@ -35,3 +35,18 @@ def test_a_later_sweep_inherits_the_metric(tmp_path):
     later = fs.Sweep("fedavg", name="later", seeds=1, start_from=str(tmp_path / "tuned"))
     later.run(results=str(tmp_path))
     assert fs.load(tmp_path / "later", "final")["roc_auc_score"].notna().all()
+
+
+class OwnMerge(fs.Merge):
+    def merge(self, near):
+        return near.mean()
+
+
+class OwnLocal(fs.Local):
+    pass
+
+
+def test_one_error_names_all_missing_custom_components():
+    config = fs.preset("fedavg", merge=OwnMerge(), local=OwnLocal())
+    with pytest.raises(fs.ConfigError, match="pass it again as local=…, merge=…"):
+        from_json(config.json_text())

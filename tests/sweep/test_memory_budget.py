@@ -62,6 +62,7 @@ def test_runs_do_not_overlap_if_only_one_fits(monkeypatch, capsys):
     monkeypatch.setattr(machine, "free_memory", lambda: 10**9)
     references = {f"lr {lr}": ("fedavg", {"local.lr": lr}) for lr in (0.3, 0.4)}
     options = {"references": references, "search": 2, "seeds": 1, "local": Slow()}
+    options["data.validation"] = 0.25
     sweep = Sweep("fedavg", grid={"local.lr": (0.1, 0.2)}, **options, **SMALL)
     sweep.run(address="local", workers=0)
     assert machine.cpu_count() == 1 or "memory limits the sweep to 1 " in capsys.readouterr().out

@@ -117,7 +117,7 @@ def test_dry_run_starts_and_writes_nothing(tmp_path):
     done = run(tmp_path / "none", "--scale", "paper", "--dry-run", keys=[])
     assert done.returncode == 0 and done.stderr == ""
     # The runs are the seven values of ε at paper scale, and the reference.
-    for line in ("data.name = five", "backbone.name = vit_b32", "data.clients = 50", "runs: 8"):
+    for line in ("data.name=five", "backbone.name=vit_b32", "data.clients=50", "runs: 8"):
         assert line in done.stdout
     assert not (tmp_path / "none").exists()
 

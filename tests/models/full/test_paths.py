@@ -123,7 +123,7 @@ class Distilling(fs.Local):
         {"local": Distilling()},
         {"backbone.train": "head"},
         {"backbone.train": "lora", "lora.dropout": 0.2, "merge.name": "products"},
-        {"privacy.noise": 0.5},
+        {"privacy.noise": 0.5, "privacy.randomness": "seed"},  # A key gives each run its own noise.
         {"devices.name": "uniform"},
     ],
     ids=lambda keys: str(next(iter(keys.items())))[:40],
