@@ -63,7 +63,10 @@ def test_custom_components_keep_their_run_ids(release, monkeypatch):
     }
     for command in recorded:
         method, setting = command.split()
-        actual[command] = fs.preset(method, "offline", dict([setting.split("=")]), []).run_id
+        overrides = dict([setting.split("=")])
+        if setting.endswith(":normalized"):  # This is the changelog's step for BatchNorm.
+            overrides["local.drop_tiny_batch"] = False
+        actual[command] = fs.preset(method, "offline", overrides, []).run_id
     assert actual == recorded
     fewest = {"326b504d": 20, "fd0c20b2": 4, "dade2ebb": 10, "d17800a2": 10}
     fewest |= {"a3e8e23f": 4, "b1f9b944": 4, "d6ddcbca": 4, "a083a885": 4}

@@ -12,7 +12,7 @@ from tests.support import records
 
 def write(root, settings, seed, score, *, status="completed", sweep="s", label="", **columns):
     """Store a run of two rounds that ends with `score`. `settings` has dotted keys."""
-    config = records.config(seed, rounds=2)
+    config = records.config(seed, rounds=2, method=settings.get("method", "dfrost"))
     for key, value in settings.items():
         slot, _, name = key.rpartition(".")
         (config.setdefault(slot, {}) if slot else config)[name] = value

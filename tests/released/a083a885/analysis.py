@@ -39,7 +39,7 @@ SEARCH = fs.Sweep(
         "local": [Train(epochs=1), Train(epochs=2)],
         "local.batch_size": {"values": [4, 8]},
     },
-    overrides=SMALL | {"local.epochs": 3},
+    overrides=SMALL | {"local.epochs": 3} | {"data.validation": 0},
     search=3,
     seeds=1,
 )

@@ -14,7 +14,7 @@ SMALL = (
 COMMANDS = [
     f"sweep fedavg,local_only,parts/mine.py:Mine {SMALL} --seeds 0,1 --name folds",
     f"sweep fedavg {SMALL} privacy.name=dp_sgd privacy.epsilon=1,8 privacy.clip=0.1,1 "
-    "--seeds 0-2 --name private",
+    "privacy.randomness=seed --seeds 0-2 --name private",
 ]
 AUC = "sklearn.metrics:roc_auc_score"
 PATIENTS = pd.DataFrame({"a": [-1.0, 0.5], "b": [0.2, 0.0], "c": [1.0, -2.0]})

@@ -30,7 +30,7 @@ SEARCH = fs.Sweep(
     "fedavg",
     name="search",
     grid={"local.epochs": fs.Axis(low=1, high=9)},
-    overrides=SMALL,
+    overrides=SMALL | {"data.validation": 0},
     search=3,
     seeds=2,
 )

@@ -38,7 +38,7 @@ SEARCH = fs.Sweep(
         "local.epochs": [1, 2],
         "local.batch_size": {"values": [4, 8]},
     },
-    overrides=SMALL,
+    overrides=SMALL | {"data.validation": 0},
     search=3,
     seeds=1,
 )

@@ -36,7 +36,7 @@ SEARCH = fs.Sweep(
         "backbone": [MODELS["narrow"], MODELS["wide"]],
         "local.epochs": fs.Axis(low=1, high=9, log=True),
     },
-    overrides=SMALL,
+    overrides=SMALL | {"data.validation": 0},
     search=3,
     seeds=1,
 )

@@ -12,7 +12,7 @@ import numpy as np
 from fedscale.data.custom.python import torch_loaders, torch_transforms
 from fedscale.data.custom.python.torch_items import to_numpy
 from fedscale.data.custom.python.torch_loaders import as_pair, is_loader, is_stream
-from fedscale.data.custom.python.torch_samples import inputs_of
+from fedscale.data.custom.python.torch_samples import inputs_of, is_image
 from fedscale.data.custom.table import BadDataError
 from fedscale.data.generators import GLOBAL, fixed_seeds, global_states
 
@@ -52,13 +52,22 @@ def items_vary(dataset: Any, indices: Sequence[Any], everywhere: bool = False) -
         return False
 
     def varies(index: Any) -> bool:
-        return hash_items([dataset[index]]) != hash_items([dataset[index]])
+        return _differ(dataset[index], dataset[index])
 
     with GLOBAL.seeded(0):
         states = global_states()
         if any(map(varies, indices if everywhere else spread(indices, _FIRST_READS))):
             return True
         return global_states() != states and any(map(varies, spread(indices, _FURTHER_READS)))
+
+
+def _differ(first: Any, second: Any) -> bool:
+    sample, label = as_pair(first) or ("", "")
+    other_sample, other_label = as_pair(second) or ("", "")
+    if sample is other_sample and is_image(sample):
+        # Reading the pixels of a PIL image that the dataset keeps would lose their 16-bit depth.
+        return _content(to_numpy(label)) != _content(to_numpy(other_label))
+    return hash_items([first]) != hash_items([second])
 
 
 def spread(values: Sequence[Any], count: int) -> list[Any]:
