@@ -89,8 +89,8 @@ def find_component_class(base: type[Part], name: Any) -> type[Part]:
     if isinstance(name, type) and issubclass(name, base):
         return name
     # `data.partition` may also be one of Flower's partitioner objects, which gets a wrapper class.
-    if base is Data and (wrapper := flower.class_for(name)):
-        return wrapper
+    if base is Data and (partition := flower.class_for(name)):
+        return partition
     if callable(name) and (wrapper := base.class_for(name)):  # such as `torch.optim.RMSprop`
         return wrapper
     setting = f"{base.slot}.{base.selector}={name}"

@@ -125,8 +125,9 @@ def _name(transform: Any) -> str:
     if isinstance(transform, FunctionType):
         return transform.__name__
     name = type(transform).__name__
-    if name == "Compose" and getattr(transform, "transforms", ()):
-        return "+".join(map(_name, transform.transforms))
+    steps = getattr(transform, "transforms", None)
+    if name == "Compose" and steps:
+        return "+".join(map(_name, steps))
     if not type(transform).__module__.startswith("torchvision."):
         return name
     changed = [

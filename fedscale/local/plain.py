@@ -238,9 +238,11 @@ class _Client:
         self.update_rule = training.optimizer
         self.parameters = {name: module.parameters[name] for name in training.rates}
         self.torch_optimizer = self._build_torch_optimizer()
-        self.user_optimizer = training.torch_steps and ClientOptimizer(
-            training.torch_steps, row, self.parameters, optimizer_state, previous_steps
-        )
+        self.user_optimizer: ClientOptimizer | None = None
+        if training.torch_steps:
+            self.user_optimizer = ClientOptimizer(
+                training.torch_steps, row, self.parameters, optimizer_state, previous_steps
+            )
 
     def _build_torch_optimizer(self) -> torch.optim.Optimizer | None:
         """Return the equivalent in `torch.optim`, if any. It updates `optimizer_state` in place."""

@@ -83,7 +83,7 @@ class Scheduler(Part):
         _schedule(run, run.local.rate("prompts", 1))
         reaches_zero = any(not values.lr for values in _schedule(run, run.local.rate("", 1)))
         # Such a method divides the change that gossip has made by the rate.
-        if reaches_zero and {"gossip", "plain steps"} <= needs:
+        if run.algorithm and reaches_zero and {"gossip", "plain steps"} <= needs:
             raise ConfigError(
                 f"{self.as_setting}: this scheduler sets the learning rate to 0, by which "
                 f"{run.algorithm.as_setting} divides; keep the rate positive"
@@ -96,7 +96,7 @@ class Scheduler(Part):
                 f"{self.as_setting}: this scheduler changes the momentum, but the optimizer has "
                 f"none; set optimizer.momentum=0.9, or {remedy}"
             )
-        if "mean gradients" in needs:
+        if run.algorithm and "mean gradients" in needs:
             raise ConfigError(
                 f"{self.as_setting}: this scheduler changes the momentum, which "
                 f"{run.algorithm.as_setting} takes to be constant; {remedy}"

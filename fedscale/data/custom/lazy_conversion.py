@@ -89,7 +89,8 @@ def _float_samples(raw: LazySamples, examples: np.ndarray) -> Samples:
 
 def _to_bytes(batch: np.ndarray, pixel_range: PixelRange) -> np.ndarray:
     if batch.dtype != np.uint8:
-        batch = batch.clip(*map(int, pixel_range))
+        black, white = map(int, pixel_range)
+        batch = batch.clip(black, white)
     converted = to_images(batch, pixel_range)
     if converted is None:
         raise BadDataError("only some images have a varying alpha channel; convert them to RGB")
@@ -105,7 +106,7 @@ def track_masks(samples: LazySamples, splits: Sequence[RawSplit], targets: np.nd
             "with random transforms, a mask needs one value per pixel; return class indices of "
             "shape (H, W)"
         )
-    class_by_value = {}
+    class_by_value: dict[float, int] = {}
     for mask, target in zip(masks, targets, strict=True):
         values, positions = np.unique(mask, return_index=True)
         class_by_value |= dict(zip(values.tolist(), target.ravel()[positions], strict=True))
