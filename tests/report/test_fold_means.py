@@ -219,9 +219,11 @@ def test_one_fold_of_five_is_marked_with_the_remedy(tmp_path):
     for epsilon, scores in enumerate(draw((2, 3, 1))):
         write(tmp_path, scores, {EPS: epsilon}, total=5)
     page = json.dumps(html_report.sweep_data(tmp_path / "s", "s")["comparison"])
-    for text in (page, fs.compare(tmp_path, rows=EPS, versus="0").to_markdown()):
-        assert re.search("only 1 of 5 folds.*data.fold=0-4", text)
-        assert "for this test set only" in text
+    comparison = fs.compare(tmp_path, rows=EPS, versus="0")
+    for text in (page, repr(comparison)):
+        assert re.search("only 1 of 5 folds.*data.fold=0-4", text, re.S)
+    for text in (page, comparison.to_markdown()):  # A paper has the caveat without the remedy.
+        assert "only 1 of 5 folds" in text and "for this test set only" in text
 
 
 def test_a_custom_setting_named_fold_is_not_averaged(tmp_path):

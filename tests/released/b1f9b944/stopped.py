@@ -7,7 +7,6 @@ SMALL = (
 SEARCH = (
     f"sweep fedavg,parts/mine.py:Mine {SMALL} regime.clients_per_round=1..4 local.epochs=1..8 "
     "local.lr=0.03,0.3 --seeds 0 --name main --search optuna --num-samples 5"
-    " data.validation=0"
 )
 COMMANDS = {"search": (SEARCH, 7)}
 """Results folder → the command, and its evaluations before Ctrl-C."""

@@ -7,7 +7,6 @@ SMALL = (
 SEARCH = (
     f"sweep fedavg {SMALL} regime.clients_per_round=1..4 local.epochs=1..8 --seeds 0 --name main "
     "--objective accuracy,total_bytes_sent --search optuna --num-samples 6"
-    " data.validation=0"
 )
 COMMANDS = {"two-objectives": (SEARCH, 7)}
 """Results folder → the command, and its evaluations before Ctrl-C."""

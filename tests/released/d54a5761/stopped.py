@@ -7,7 +7,6 @@ SMALL = (
 SEARCH = (
     f"sweep parts/mine.py:Mine {SMALL} local.epochs=1..8 algorithm.tau=0.1,0.3 "
     "merge.name=parts/trimmed.py:Trimmed --seeds 0,1 --name main --search optuna --num-samples 3"
-    " data.validation=0"
 )
 COMMANDS = {"custom-search": (SEARCH, 7)}
 """Results folder → the command, and its evaluations before Ctrl-C."""

@@ -7,7 +7,6 @@ SMALL = (
 SEARCH = (
     f"sweep parts/mine.py:Mine {SMALL} local.epochs=1..16:log local.lr=0.03,0.3 "
     "--seeds 0,1 --name main --search optuna --num-samples 3"
-    " data.validation=0"
 )
 COMMANDS = {"log-range": (SEARCH, 7)}
 """Results folder → the command, and its evaluations before Ctrl-C."""
