@@ -196,7 +196,7 @@ def test_a_sample_of_the_test_set_is_shared_with_the_accuracy():
 @pytest.mark.parametrize("method", ["afl", "fedcgs"])
 def test_closed_form_heads_are_fitted_to_poisoned_features(method):
     keys = {"data": (TRAIN, TEST), "data.partition": "iid", "data.clients": CLIENTS}
-    keys |= ATTACK | {"attack.trigger_size": 5, "precision": "float32"}
+    keys |= ATTACK | {"attack.trigger_size": 5, "precision": "float32", "backbone.name": "skills"}
     rates = []
     for share in 0, 0.5:
         result = fs.run(fs.preset(method, "offline", keys | {"attack.fraction": share}))

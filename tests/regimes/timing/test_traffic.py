@@ -54,7 +54,7 @@ DEEP, PUBLIC = {"backbone": network}, {"data.public": "6"}
 METHODS = {
     "server": ("fedavg", EVERYONE),
     "sampled and compressed": ("fedavg", {"regime.participation": 0.6, "compression": "topk"}),
-    "adaptive clipping": ("fedavg", EVERYONE | {"privacy": "adaptive"}),
+    "adaptive clipping": ("fedavg", EVERYONE | {"privacy": "adaptive", "privacy.noise": 0}),
     "scaffold": ("scaffold", EVERYONE),
     "fedex-lora": ("fedavg", LORA | {"merge.name": "products"}),
     "hetlora": ("fedavg", LORA | {"local.name": "hetlora", "local.ranks": "1-4"}),
