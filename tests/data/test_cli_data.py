@@ -105,6 +105,14 @@ def test_an_unknown_name_lists_the_allowed_ones(fedscale, command):
     assert fedscale(command)[0] == 2
 
 
+def test_checking_an_own_file_refers_to_data_show(fedscale, tmp_path):
+    file = tmp_path / "table.csv"
+    file.write_text("size,label\n1,a\n")
+    status, _, [error] = fedscale("check", str(file))
+    assert status == 2
+    assert error.endswith(f"to check your own files, run `fedscale data show {file}`")
+
+
 # check
 
 

@@ -8,6 +8,8 @@ checksums and numbers of rows.
 from __future__ import annotations
 
 import hashlib
+import os
+import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -56,6 +58,11 @@ def _known_name(given: str) -> str:
         )
     # `NAMED` has the built-in tables and texts. Several of them may be read from the same source.
     name = NAMED[given].source if given in NAMED else given
+    if name not in NAMES and os.path.exists(given):
+        raise ValueError(
+            f"NAME={given}: this command is for built-in datasets; to check your own files, run "
+            f"`fedscale data show {shlex.quote(given)}`"
+        )
     if name not in NAMES:
         raise ValueError(
             f"NAME={name}: there is no built-in dataset with this name; choose from "
