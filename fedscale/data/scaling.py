@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -59,13 +59,14 @@ class FeatureStatistics:
 
     Attributes:
         mean, std: the mean and standard deviation.
-        most: the largest absolute value.
+        lowest, highest: the extreme values.
         binary: whether the feature takes only the values 0 and 1.
     """
 
     mean: np.ndarray
     std: np.ndarray
-    most: np.ndarray
+    lowest: np.ndarray
+    highest: np.ndarray
     binary: np.ndarray
 
     @staticmethod
@@ -75,24 +76,28 @@ class FeatureStatistics:
         # a batch are one higher than in a sample. For images (N, C, H, W), `axes` is (0, 2, 3).
         pooled = [axis + 1 for axis in _pooled_axes(items.shape[1:])]
         axes = (0, *pooled)
-
-        def total(term: Callable[[np.ndarray], np.ndarray]) -> Any:
-            """Apply the elementwise function `term`, and sum its results for each feature."""
-            chunks = _chunks(items, rows)
-            return sum(term(chunk).sum(axes, np.float64, keepdims=True) for chunk in chunks)
-
         pooled_lengths = [items.shape[axis] for axis in pooled]
         values_per_feature = len(rows) * np.prod(pooled_lengths, dtype=float)
-        mean = total(lambda chunk: chunk) / values_per_feature
-        variance = total(lambda chunk: np.square(chunk - mean)) / values_per_feature
-        maxima = [np.abs(chunk).max(axes, keepdims=True) for chunk in _chunks(items, rows)]
-        non_binary_count = total(lambda chunk: (chunk != 0) & (chunk != 1))
+
+        sums, minima, maxima, are_binary = [], [], [], []
+        for chunk in _chunks(items, rows):
+            sums.append(chunk.sum(axes, np.float64, keepdims=True))
+            minima.append(chunk.min(axes, keepdims=True))
+            maxima.append(chunk.max(axes, keepdims=True))
+            are_binary.append(((chunk == 0) | (chunk == 1)).all(axes, keepdims=True))
+        mean: Any = sum(sums) / values_per_feature
+
+        squares: Any = 0
+        for chunk in _chunks(items, rows):
+            deviations = chunk - mean
+            squares += np.square(deviations, out=deviations).sum(axes, np.float64, keepdims=True)
         # The reductions have left the axis of the samples with size 1, and index 0 removes it.
         return FeatureStatistics(
             mean=mean[0],
-            std=np.sqrt(variance)[0],
-            most=np.max(maxima, axis=0)[0],
-            binary=non_binary_count[0] == 0,
+            std=np.sqrt(squares / values_per_feature)[0],
+            lowest=np.min(minima, axis=0)[0],
+            highest=np.max(maxima, axis=0)[0],
+            binary=np.all(are_binary, axis=0)[0],
         )
 
     @property
@@ -100,7 +105,7 @@ class FeatureStatistics:
         """Whether all features have magnitudes suitable for training without standardization."""
         is_large = np.hypot(self.mean, self.std) > LARGE
         # A small constant is harmless, whereas a large one dominates every gradient.
-        is_small = (self.most < SMALL) & (self.std > 0)
+        is_small = (self.lowest > -SMALL) & (self.highest < SMALL) & (self.std > 0)
         return not (is_large | is_small).any()
 
     def scale(self) -> Scale:

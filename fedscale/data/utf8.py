@@ -8,6 +8,7 @@ import lzma
 import math
 import os
 import zlib
+from codecs import BOM_UTF8
 from typing import Any, BinaryIO
 
 from rich.filesize import decimal
@@ -35,7 +36,14 @@ class NotUtf8Error(ValueError):
 def read_text(
     path: str, name: str = "", max_bytes: float = math.inf, max_line_bytes: float = math.inf
 ) -> str:
-    """Return a file's text with Unix line endings, and without a byte order mark or NULs.
+    """Return the text of `read_content` as a string."""
+    return read_content(path, name, max_bytes, max_line_bytes).decode()
+
+
+def read_content(
+    path: str, name: str = "", max_bytes: float = math.inf, max_line_bytes: float = math.inf
+) -> bytearray:
+    """Return a file's UTF-8 text with Unix line endings, and without a byte order mark or NULs.
 
     Args:
         path: path of the file.
@@ -51,7 +59,10 @@ def read_text(
     try:
         with opener(path, "rb") as stream:
             known_size = os.path.getsize(path) if opener is open else 0
-            text = _read_bytes(stream, known_size, max_bytes, max_line_bytes).decode("utf-8-sig")
+            content = _read_bytes(stream, known_size, max_bytes, max_line_bytes)
+        if content.startswith(BOM_UTF8):
+            del content[: len(BOM_UTF8)]
+        length = len(content) if content.isascii() else len(content.decode())
     except UnicodeDecodeError as error:
         line = error.object.count(b"\n", 0, error.start) + 1
         raise _not_utf8(name or path, f"see line {line:,}") from None
@@ -60,9 +71,15 @@ def read_text(
             f"the file cannot be read ({error}); check that it is complete and that you have read "
             "permission"
         ) from None
-    if text.count("\0") > max(1, _MAX_NUL_SHARE * len(text)):
+    # Finding one byte is many times faster than counting or replacing it.
+    has_nuls = b"\0" in content
+    if has_nuls and content.count(b"\0") > max(1, _MAX_NUL_SHARE * length):
         raise _not_utf8(name or path, "it has NUL characters, as UTF-16 does")
-    return text.replace("\r\n", "\n").replace("\r", "\n").replace("\0", "")
+    if b"\r" in content:
+        content = content.replace(b"\r\n", b"\n")
+    if b"\r" in content:
+        content = content.replace(b"\r", b"\n")
+    return content.replace(b"\0", b"") if has_nuls else content
 
 
 def _read_bytes(

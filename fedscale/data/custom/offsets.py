@@ -42,6 +42,11 @@ def of_column(values: np.ndarray) -> float:
     """Return the offset of a table's column, given its known training values."""
     if not len(values):
         return 0.0
+    # The range bounds the standard deviation from below, which rules out most columns quickly.
+    lowest, highest = values.min(), values.max()
+    least_std = (highest - lowest) / np.sqrt(2 * len(values))
+    if least_std > 2 * _MIN_STEPS * np.finfo(np.float32).eps * max(-lowest, highest):
+        return 0.0
     return float(fit(values[:, None], np.arange(len(values)))[0])
 
 

@@ -7,9 +7,9 @@ one group.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -21,6 +21,9 @@ from fedscale.data.custom.tables.frame import Frame
 from fedscale.data.custom.tables.group_columns import features_like_ids, is_group_id, names_persons
 from fedscale.data.custom.tables.series import Series, find_series
 from fedscale.data.partition.relations import Relations
+
+if TYPE_CHECKING:
+    import pyarrow as pa
 
 _MAX_GROUP_SHARE = 0.5
 """A relation is not used if one group would have a larger share of the samples."""
@@ -113,9 +116,10 @@ def find_relations(
         grouping.add(_ranks(train.indices), "repeated samples", is_certain=True)
     if train._related is not None:
         grouping.add(_ranks(train._related), "copies and overlapping samples", is_certain=True)
+    columns = {} if train._has_path_columns else dict(table.typed_columns())
     used = []
     divided = []
-    for name, codes in _group_ids(table, clients, only_persons=stated is not None):
+    for name, codes in _group_ids(table, columns, clients, only_persons=stated is not None):
         if grouping.add(codes, f"rows with the same {name}"):
             used.append(name)
         elif not grouping._confines_classes(codes):
@@ -124,8 +128,8 @@ def find_relations(
         grouping.add(_first_copies(copies[:size]), "repeated samples")
 
     series = None
-    if stated is None and not train._has_path_columns:
-        series = find_series(dict(table.typed_columns()), table.sample, clients, grouping.groups)
+    if stated is None:
+        series = find_series(columns, table.sample, clients, grouping.groups)
     if series and (dates := _dates(series, grouping.groups)) is not None:
         relations = Relations(dates, is_series=True)
         if is_drawn:
@@ -150,15 +154,16 @@ def find_relations(
 
 
 def _group_ids(
-    table: Examination, clients: np.ndarray | None, only_persons: bool
+    table: Examination,
+    typed_columns: Mapping[str, pa.ChunkedArray],
+    clients: np.ndarray | None,
+    only_persons: bool,
 ) -> Iterator[tuple[str, np.ndarray]]:
     """Yield the name and the codes of each column that identifies groups, the surest first."""
     train = table.train
-    if train._has_path_columns:
-        return
     frame = train.items if isinstance(train.items, Frame) else None
     kept = frame._kept if frame else ()
-    columns = {name: column for name, column in table.typed_columns() if name not in kept}
+    columns = {name: column for name, column in typed_columns.items() if name not in kept}
     persons = [name for name, column in columns.items() if names_persons(name, column)]
     for name in persons:
         yield name, encode_column(columns.pop(name))
@@ -182,9 +187,7 @@ def _ranks(values: np.ndarray) -> np.ndarray:
 
 def _first_copies(hashes: np.ndarray) -> np.ndarray:
     """Return the index of each sample's first copy, because text hashes differ by process."""
-    ranks = _ranks(hashes)
-    first = np.full(ranks.max() + 1, len(ranks))
-    np.minimum.at(first, ranks, np.arange(len(ranks)))
+    _, first, ranks = np.unique(hashes, return_index=True, return_inverse=True)
     return np.asarray(first[ranks])
 
 

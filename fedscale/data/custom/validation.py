@@ -15,6 +15,7 @@ from fedscale.data.custom.mapped import stored_channels
 from fedscale.data.custom.table import join_first
 from fedscale.data.custom.tables.label_leaks import label_copies
 from fedscale.data.custom.text.texts import Texts
+from fedscale.data.scaling import FeatureStatistics
 from fedscale.store.warning_kinds import LABEL_LEAK, tagged
 
 MAX_SEARCHED_BYTES = 2**31
@@ -54,27 +55,27 @@ def _table_problems(
     feature_names = list(names) or [f"feature {index + 1}" for index in range(items.shape[1])]
     max_rows = max(1000, _MAX_VALUES // items.shape[1])
     train_rows = subsample(~testing, max_rows)
-    train = items[train_rows].astype(np.float64)
     test = items[subsample(testing, max_rows)]
 
     # A table leaves such columns out, but an array must keep the shape that its model expects.
     if not names:
-        rows = subsample(np.ones(len(train), bool), _MAX_COMPARED_ROWS)
-        features = dict(zip(feature_names, train[rows].T, strict=True))
-        if copies := label_copies(features, labels[train_rows[rows]]):
+        rows = train_rows[subsample(np.ones(len(train_rows), bool), _MAX_COMPARED_ROWS)]
+        features = dict(zip(feature_names, items[rows].astype(np.float64).T, strict=True))
+        if copies := label_copies(features, labels[rows]):
             text = f"the label has a copy among the inputs ({join_first(copies)}); remove it"
             yield tagged(LABEL_LEAK, text)
 
-    mean = train.mean(0)
-    std = train.std(0)
+    statistics = FeatureStatistics.of(items, train_rows)
+    mean, std = statistics.mean, statistics.std
     # Sampling does not move the means of most features by five standard deviations.
     varies = std > 0
     if len(test) and varies.any() and (np.abs(test.mean(0) - mean) > 5 * std)[varies].mean() > 0.5:
         yield "the test and training samples are on different scales; preprocess them identically"
 
-    features_with_outlier = np.flatnonzero(_has_outlier(train, mean, std))
+    features_with_outlier = np.flatnonzero(_has_outlier(items, train_rows, statistics))
     for index in features_with_outlier[:3].tolist():
-        value = train[np.abs(train[:, index] - mean[index]).argmax(), index]
+        values = items[train_rows][:, index].astype(np.float64)
+        value = values[np.abs(values - mean[index]).argmax()]
         yield f"{feature_names[index]} has an extreme outlier ({value:.4g}); check it for an error"
 
 
@@ -95,16 +96,17 @@ def subsample(mask: np.ndarray, limit: int) -> np.ndarray:
     return np.sort(np.random.default_rng(0).choice(rows, limit, replace=False))
 
 
-def _has_outlier(train: np.ndarray, mean: np.ndarray, std: np.ndarray) -> np.ndarray:
+def _has_outlier(items: np.ndarray, rows: np.ndarray, statistics: FeatureStatistics) -> np.ndarray:
     """Return a mask of the features whose variance comes almost entirely from a single outlier."""
-    num_rows = len(train)
-    max_deviation = np.abs(train - mean).max(0)
+    mean, std = statistics.mean, statistics.std
+    max_deviation = np.maximum(statistics.highest - mean, mean - statistics.lowest)
     # The variance without each feature's most extreme value. Rounding can make it zero or negative.
-    remaining_variance = std**2 - max_deviation**2 / max(1, num_rows - 1)
+    remaining_variance = std**2 - max_deviation**2 / max(1, len(rows) - 1)
     is_suspect = (remaining_variance < 0.01 * std**2) & (std > 0)
     # A rare value is normal in a sparse feature, where at least half of the values are equal.
+    first_rows = items[rows[:1000]]
     for feature in np.flatnonzero(is_suspect):
-        first_values = train[:1000, feature]
+        first_values = first_rows[:, feature]
         _, value_counts = np.unique(first_values, return_counts=True)
         is_suspect[feature] = value_counts.max() < len(first_values) / 2
     return is_suspect

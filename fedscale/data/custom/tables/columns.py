@@ -47,7 +47,13 @@ from fedscale.data.custom.tables.arrow_columns import (
     stack_lists,
 )
 from fedscale.data.custom.tables.chosen_columns import require_columns
-from fedscale.data.custom.tables.frame import Frame, infer_type, is_number_or_boolean, is_prose
+from fedscale.data.custom.tables.frame import (
+    Frame,
+    holds_dates,
+    infer_type,
+    is_number_or_boolean,
+    is_prose,
+)
 from fedscale.data.custom.tables.nested_instances import flatten_instances
 from fedscale.data.custom.tables.parsing import FileFormat
 from fedscale.data.custom.text import conversations
@@ -176,18 +182,12 @@ def to_split(columns: pa.Table, label: str = "", client: str = "") -> RawSplit:
         split = split.with_notes(ignored_note("index columns", named_index))
     # An unnamed index of dates still orders the rows of a series.
     useful_index = [
-        name for name in index_names if name in named_index or _holds_dates(columns[name])
+        name for name in index_names if name in named_index or holds_dates(columns[name])
     ]
     if unused or useful_index:
         split = replace(split, _other_columns=columns.select([*unused, *useful_index]))
     # The file's parser has recorded the revision in the table.
     return replace(split, revision=FileFormat.of(columns).revision, client=client_name or "")
-
-
-def _holds_dates(column: pa.ChunkedArray) -> bool:
-    import pyarrow.types as kinds
-
-    return bool(kinds.is_timestamp(column.type) or kinds.is_date(column.type))
 
 
 def _index_columns(columns: pa.Table, client: str = "") -> list[str]:

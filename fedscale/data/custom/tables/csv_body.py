@@ -10,6 +10,7 @@ import csv
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from io import StringIO
 from itertools import chain, islice
 from typing import TYPE_CHECKING, NamedTuple
@@ -20,18 +21,24 @@ from fedscale.data.custom.table import (
     BadDataError,
 )
 from fedscale.data.custom.tables.csv_header import is_numbering
+from fedscale.data.custom.tables.string_columns import trim
 from fedscale.data.size_limits import check_padding
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
-_STRAY_QUOTE = re.compile(r'(?m)(^|\t)"[^"]*(?:""[^"]*)*"[^"\t\n]')
+_STRAY_QUOTE = re.compile(rb'(?m)(^|\t)"[^"]*(?:""[^"]*)*"[^"\t\n]')
 """Matches a cell that starts with a quotation mark but does not end with one."""
 _TAB_BETWEEN_CELLS = r"(^|[^\n\t])\t"
 """Matches a tab, unless it follows a line break or another tab and so may indent source code."""
 _BATCH_CELLS = 2**18
-_BATCH_CHARACTERS = 2**20
-"""Python's parser holds about this many cells and characters at a time."""
+_BATCH_BYTES = 2**20
+"""Python's parser holds about this many cells and bytes at a time."""
+_BLOCK_BYTES = 2**20
+_MAX_BLOCK_BYTES = 2**24
+"""Arrow is fastest with blocks that fit into the cache, but a block must hold a whole row."""
+_COLUMNS_PER_BLOCK = 128
+"""A wider table gets larger blocks, because each block adds a chunk to every column."""
 _MAX_NAME_SUFFIXES = 1000
 """A name that is repeated more often gets its column's number instead of yet another ".1"."""
 
@@ -46,18 +53,18 @@ class ParsedBody(NamedTuple):
     """Whether the lines differ in length and have quotation marks that are text."""
 
 
-def parse_body(body: str, separator: str, names: Sequence[str]) -> ParsedBody:
-    """Parse the CSV text below the header into a table of whitespace-trimmed strings."""
+def parse_body(body: bytearray, separator: str, names: Sequence[str]) -> ParsedBody:
+    """Parse the UTF-8 text below the header into a table of whitespace-trimmed strings."""
     import pyarrow.compute as pc
 
-    if not body.strip(f" \n{separator}"):
+    if re.fullmatch(b"(?:[ \n]|%b)*+" % re.escape(separator.encode()), body):
         raise BadDataError(
             "the file has a header but no rows; add one row per sample below the header"
         )
     table, has_stray_quotes = _parse_with_best_quoting(body, separator, names)
     has_several_names = len(names) > 1
     names = names[: table.num_columns]
-    columns = [pc.utf8_trim_whitespace(column) for column in table.columns]
+    columns = [trim(column) for column in table.columns]
 
     # Copies of the header cannot be told from data if it has a single name or only numbers.
     num_repeated_headers = 0
@@ -70,7 +77,7 @@ def parse_body(body: str, separator: str, names: Sequence[str]) -> ParsedBody:
 
 
 def _parse_with_best_quoting(
-    body: str, separator: str, names: Sequence[str]
+    body: bytearray, separator: str, names: Sequence[str]
 ) -> tuple[pa.Table, bool]:
     """Parse quotation marks as delimiters of cells, unless they are text in a TSV file.
 
@@ -89,30 +96,30 @@ def _parse_with_best_quoting(
     return without_quoting, not without_quoting.equals(with_quoting)
 
 
-def _parse(body: str, separator: str, names: Sequence[str], quotes: bool = True) -> pa.Table:
+def _parse(body: bytearray, separator: str, names: Sequence[str], quotes: bool = True) -> pa.Table:
     """Parse CSV text into string columns, with Arrow's fast parser if it can."""
     import pyarrow as pa
     import pyarrow.csv as pcsv
 
     # The names may be empty or repeated, so the columns first get their positions as keys.
     column_keys = [str(number) for number in range(len(names))]
-    quotes = quotes and '"' in body
-    if quotes and f'{separator} "' in body:  # Arrow cannot skip spaces before quotes.
+    quotes = quotes and b'"' in body
+    if quotes and f'{separator} "'.encode() in body:  # Arrow cannot skip spaces before quotes.
         return _parse_ragged(body, separator, names, quotes)
-    try:
-        return pcsv.read_csv(
-            pa.BufferReader(body.encode()),
-            pcsv.ReadOptions(column_names=column_keys, block_size=1 << 24),
-            pcsv.ParseOptions(
-                delimiter=separator, quote_char='"' if quotes else False, newlines_in_values=quotes
-            ),
-            pcsv.ConvertOptions(column_types=dict.fromkeys(column_keys, pa.string())),
-        )
-    except pa.ArrowInvalid:  # Arrow rejects rows with too few or too many cells.
-        return _parse_ragged(body, separator, names, quotes)
+    syntax = pcsv.ParseOptions(
+        delimiter=separator, quote_char='"' if quotes else False, newlines_in_values=quotes
+    )
+    types = dict.fromkeys(column_keys, pa.string())
+    as_strings = pcsv.ConvertOptions(column_types=types, check_utf8=False)
+    usual_size = min(_MAX_BLOCK_BYTES, _BLOCK_BYTES * (1 + len(names) // _COLUMNS_PER_BLOCK))
+    for block_size in sorted({usual_size, _MAX_BLOCK_BYTES}):
+        blocks = pcsv.ReadOptions(column_names=column_keys, block_size=block_size)
+        with suppress(pa.ArrowInvalid):  # A row is too long, or has too few or too many cells.
+            return pcsv.read_csv(pa.BufferReader(body), blocks, syntax, as_strings)
+    return _parse_ragged(body, separator, names, quotes)
 
 
-def _parse_ragged(body: str, separator: str, names: Sequence[str], quotes: bool) -> pa.Table:
+def _parse_ragged(body: bytearray, separator: str, names: Sequence[str], quotes: bool) -> pa.Table:
     """Parse CSV text with Python's slower parser, padding short rows with empty cells.
 
     The last columns are left out if they have no name and no row reaches them.
@@ -147,7 +154,7 @@ def _parse_ragged(body: str, separator: str, names: Sequence[str], quotes: bool)
     return pa.table(columns)
 
 
-def _ragged_rows(body: str, separator: str, width: int, quotes: bool) -> Iterator[list[str]]:
+def _ragged_rows(body: bytearray, separator: str, width: int, quotes: bool) -> Iterator[list[str]]:
     """Yield the cells of each row that is not an empty line: at most `width`, but maybe fewer."""
     reader = csv.reader(
         _lines(body),
@@ -172,21 +179,21 @@ def _ragged_rows(body: str, separator: str, width: int, quotes: bool) -> Iterato
         ) from None
 
 
-def _lines(text: str) -> Iterator[str]:
+def _lines(text: bytearray) -> Iterator[str]:
     """Yield a text's lines. One `StringIO` would copy all of it, with four bytes per character."""
     start = 0
     while start < len(text):
-        end = text.find("\n", start + _BATCH_CHARACTERS) + 1 or len(text)
-        yield from StringIO(text[start:end])
+        end = text.find(b"\n", start + _BATCH_BYTES) + 1 or len(text)
+        yield from StringIO(text[start:end].decode())
         start = end
 
 
-def _has_literal_quotes(body: str, table: pa.Table) -> bool:
+def _has_literal_quotes(body: bytearray, table: pa.Table) -> bool:
     """Return whether the quotation marks of a TSV file are text, rather than delimiters of cells.
 
     `table` is the file's `body` as parsed with quoting.
     """
-    if '"' not in body:
+    if b'"' not in body:
         return False
     if _STRAY_QUOTE.search(body):
         return True
@@ -204,13 +211,13 @@ def any_cell_matches(table: pa.Table, pattern: str) -> bool:
     )
 
 
-def _is_ragged(body: str, separator: str, width: int) -> bool:
+def _is_ragged(body: bytearray, separator: str, width: int) -> bool:
     """Return whether some non-empty line does not have `width` cells, disregarding any quotes."""
-    lines = filter(None, body.split("\n"))
-    return any(line.count(separator) + 1 != width for line in lines)
+    lines = filter(None, body.split(b"\n"))
+    return any(line.count(separator.encode()) + 1 != width for line in lines)
 
 
-def _is_validly_quoted(body: str, separator: str) -> bool:
+def _is_validly_quoted(body: bytearray, separator: str) -> bool:
     """Return whether every cell that starts with a quotation mark also ends with one."""
     try:
         for _ in csv.reader(_lines(body), delimiter=separator, strict=True):
@@ -228,6 +235,8 @@ def _equals_header(columns: Sequence[pa.ChunkedArray], names: Sequence[str]) -> 
     # keeps its quotation marks.
     is_header = pc.equal(pc.utf8_trim(columns[0], '\ufeff"'), names[0])
     for name, column in zip(names[1:], columns[1:], strict=True):
+        if not pc.any(is_header).as_py():
+            break
         is_header = pc.and_(is_header, pc.equal(column, name))
     return is_header
 

@@ -1,4 +1,4 @@
-"""Find the delimiter and the header row of a CSV file, and the text below the header.
+"""Find the delimiter and the header row of a CSV file, and the line on which its data begins.
 
 A table may start below some titles, and may have no header at all. The known names are the column
 names that are expected in the header, such as "label". Names are compared by their `name_key`,
@@ -36,8 +36,8 @@ class Structure(NamedTuple):
     separator: str
     names: list[str]
     """The column names, which are "1", "2", … if the file has no header."""
-    body: str
-    """The text of the rows below the header."""
+    lines_above_body: int
+    """The number of lines before the first row of data."""
     title_count: int
     """The number of non-empty rows above the table, such as titles."""
 
@@ -46,7 +46,7 @@ def detect_structure(text: str, known: set[str], sniff_length: int) -> Structure
     """Detect the delimiter and the header row of a CSV file.
 
     Args:
-        text: the content of the file.
+        text: the content of the file, or a start that covers its `leading_lines`.
         known: column names that identify the header row.
         sniff_length: the number of leading characters to examine.
     """
@@ -69,12 +69,11 @@ def detect_structure(text: str, known: set[str], sniff_length: int) -> Structure
 
     # The body begins after the line on which the preceding row ends.
     lines_above_body = last_lines[first_data_row - 1] if first_data_row else 0
-    body = _drop_first_lines(text + "\n", lines_above_body)
 
     title_count = sum(any(row) for row in rows[:top_index])
     if excel_hint:  # The hint was counted, but it is not a title.
         title_count -= 1
-    return Structure(separator, names, body, title_count)
+    return Structure(separator, names, lines_above_body, title_count)
 
 
 def leading_lines(text: str, length: int) -> str:
@@ -149,7 +148,7 @@ def _find_top_row(rows: list[list[str]], known_names: set[str]) -> tuple[int, li
 
 def _find_table_rows(rows: list[list[str]], known_names: set[str]) -> list[int]:
     """Return the indices of the table's rows, which fill more cells than titles and footnotes."""
-    num_filled_by_row = [sum(bool(cell) for cell in row) for row in rows]
+    num_filled_by_row = [len(row) - row.count("") for row in rows]
     nonzero_counts = [count for count in num_filled_by_row if count]
     if not nonzero_counts:
         raise BadDataError("the file is empty; provide a header row and one row per sample")
@@ -253,12 +252,6 @@ def _padded_names(header: list[str], below: list[list[str]], width: int) -> list
     # than the header, and not merely because it ends with a delimiter.
     has_row_names = below and all(len(row) > len(header) and row[-1] for row in below)
     return [*padding, *header] if has_row_names else [*header, *padding]
-
-
-def _drop_first_lines(text: str, count: int) -> str:
-    """Return `text` without its first `count` lines."""
-    pieces = text.split("\n", maxsplit=count)  # These are `count` lines, and then all the rest.
-    return pieces[count]
 
 
 def is_numbering(names: Sequence[str]) -> bool:

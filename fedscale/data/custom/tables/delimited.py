@@ -49,6 +49,7 @@ TEXT_EXTENSIONS = (".txt", ".data")
 """Extensions of files that may be delimited tables, possibly separated by spaces."""
 SNIFF_LENGTH = 1 << 18
 """Number of leading characters used to detect a file's structure."""
+_MAX_CHARACTER_BYTES = 4
 
 # A file's revision is the highest of these numbers that applies to it.
 _HEADER_REVISION = 1
@@ -163,18 +164,19 @@ def read_cells(
         label: name of the label column, or its position if the file has no header.
         features: for a file without labels, the column names that identify its header.
     """
-    text = _table_text(place)
-    has_terminators = _has_terminators(text)
+    content = _table_content(place)
+    has_terminators = _has_terminators(_start(content))
     if has_terminators:
-        text = "\n".join(line.rstrip("; ") for line in text.split("\n"))
-    structure, header_was_revised = _find_structure(text, label, features)
-    separator, column_names, body, title_count = structure
+        content = bytearray(b"\n").join(line.rstrip(b"; ") for line in content.split(b"\n"))
+    structure, header_was_revised = _find_structure(_start(content), label, features)
+    separator, column_names, lines_above_body, title_count = structure
+    body = _cut_to_body(content, lines_above_body)
     notes = []
     if title_count:
         notes.append(f"{title_count} lines above the header are ignored")
 
     table, num_repeated_headers, has_stray_quotes = parse_body(body, separator, column_names)
-    has_indented_cell = separator == "\t" and "\n\t" in body and any_cell_matches(table, r"\n\t")
+    has_indented_cell = separator == "\t" and b"\n\t" in body and any_cell_matches(table, r"\n\t")
     if num_repeated_headers:
         notes.append(f"{num_repeated_headers:,} repeated header rows are ignored")
     table, row_notes = drop_non_data_rows(table, _label_keys(label, features))
@@ -187,13 +189,28 @@ def read_cells(
     return file_format.attach(table), [*notes, *row_notes], separator
 
 
-def _table_text(path: str) -> str:
+def _table_content(path: str) -> bytearray:
     """Read a delimited file's text, converting space-separated columns to comma-separated ones."""
-    text = utf8.read_text(path, max_line_bytes=MAX_ROW_BYTES)
-    if file_extension(path) in TEXT_EXTENSIONS and not re.search("[,;\t|]", text[:SNIFF_LENGTH]):
-        text = re.sub("  +", " ", text)
-        text = text.strip(" ").replace("\n ", "\n").replace(" \n", "\n").replace(" ", ",")
-    return text
+    content = utf8.read_content(path, max_line_bytes=MAX_ROW_BYTES)
+    may_have_spaces = file_extension(path) in TEXT_EXTENSIONS
+    if not may_have_spaces or re.search("[,;\t|]", _start(content)[:SNIFF_LENGTH]):
+        return content
+    text = re.sub(b"  +", b" ", content).strip(b" ")
+    return bytearray(text.replace(b"\n ", b"\n").replace(b" \n", b"\n").replace(b" ", b","))
+
+
+def _start(content: bytearray) -> str:
+    """Decode more than `SNIFF_LENGTH` characters, or all if these do not include a whole line."""
+    start = content[: _MAX_CHARACTER_BYTES * (SNIFF_LENGTH + 1)].decode(errors="ignore")
+    return start if "\n" in start[:SNIFF_LENGTH] else content.decode()
+
+
+def _cut_to_body(content: bytearray, lines_above_body: int) -> bytearray:
+    """End a text with a line break and remove its first lines, in place because it may be large."""
+    content += b"\n"
+    for _ in range(lines_above_body):
+        del content[: content.index(b"\n") + 1]
+    return content
 
 
 def _has_terminators(text: str) -> bool:

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from rich.filesize import decimal
 
+from fedscale.core.containers.slicing import batch_slices
 from fedscale.data.custom import offsets
 from fedscale.data.custom.labels import similar_names
 from fedscale.data.custom.table import (
@@ -32,6 +33,7 @@ from fedscale.data.custom.table import (
     names_by_key,
 )
 from fedscale.data.custom.tables import month_names, parsing
+from fedscale.data.custom.tables.string_columns import FIRST_ROWS, trim
 from fedscale.data.process_memory import process_memory
 from fedscale.data.size_limits import text_sizes
 
@@ -42,6 +44,8 @@ _log = logging.getLogger(__name__)
 
 _LARGE_ENCODING_BYTES = 10**9
 """Size above which the one-hot encoding of a column is announced."""
+_BLOCK_ROWS = 16_384
+"""Rows are encoded in blocks, whose intermediate arrays fit into the processor's cache."""
 _MAX_CAST_BYTES = 1000
 """A dictionary-encoded column with a longer string is decoded in a slower way."""
 MAX_CATEGORIES = 100
@@ -80,12 +84,13 @@ class ColumnEncoder:
         import pyarrow.compute as pc
 
         if is_string(column):
-            present = pc.unique(column.filter(pa.array(training)).drop_null())
+            present = pc.unique(column.filter(pa.array(training))).drop_null()
             return ColumnEncoder(name, sorted(present.to_pylist()))
         values = _to_floats(name, column)
         # Dates count from the earliest one: float32 is too coarse for times since 1970.
         origin = float(np.nanmin(values)) if pa.types.is_temporal(column.type) else None
-        known = values[training & ~np.isnan(values)] - (origin or 0.0)
+        known = values[training & ~np.isnan(values)]
+        known -= origin or 0.0
         offset = offsets.of_column(known)
         mean = float(known.mean()) - offset if len(known) else 0.0
         return ColumnEncoder(name, None, mean, origin, offset=offset)
@@ -143,6 +148,9 @@ class Frame:
     _parsed: dict[str, tuple[pa.ChunkedArray, bool]] = field(
         default_factory=dict, init=False, repr=False, compare=False
     )
+    _reasons: dict[tuple[str, pa.DataType], str] = field(
+        default_factory=dict, init=False, repr=False, compare=False
+    )
 
     def __len__(self) -> int:
         """Return the number of rows."""
@@ -187,6 +195,7 @@ class Frame:
         """Return this table with more columns that are no features, each with its reason."""
         frame = replace(self, _left_out={**self._left_out, **reasons})
         frame._parsed.update(self._parsed)
+        frame._reasons.update(self._reasons)
         return frame
 
     def typed(self, name: str) -> pa.ChunkedArray:
@@ -215,10 +224,13 @@ class Frame:
         if name in self._left_out:
             return self._left_out[name]
         training_rows = self._training_rows(column)
-        if name not in self._kept:
-            return _reason_to_ignore(name, column, training_rows)
-        _check_keepable(name, training_rows)
-        return ""
+        if name in self._kept:
+            _check_keepable(name, training_rows)
+            return ""
+        key = name, column.type  # Only `typed` parses the names of months.
+        if key not in self._reasons:
+            self._reasons[key] = _reason_to_ignore(name, column, training_rows)
+        return self._reasons[key]
 
     def _feature_column(self, name: str) -> tuple[pa.ChunkedArray, bool]:
         if name not in self._parsed:
@@ -327,7 +339,6 @@ class Frame:
         Raises:
             BadDataError: no column is usable, or a value is infinite.
         """
-        encoded_columns = []
         encoders = []
         feature_names: list[str] = []
         notes: list[str] = []
@@ -343,14 +354,12 @@ class Frame:
             if has_month_names:
                 revision = month_names.REVISION
             encoder = ColumnEncoder.fit(name, column, training)
-            holds_dates = encoder.origin is not None
-            if holds_dates:
+            if holds_dates(column):
                 date_format = date_formats.get(name) or parsing.date_format(raw)
                 encoder = replace(encoder, date_format=date_format)
             if encoder.categories:
                 _check_one_hot_size(name, len(self), len(encoder.categories), len(feature_names))
             encoders.append(encoder)
-            encoded_columns.append(encoder.encode(column))
             if encoder.categories is not None:
                 feature_names += [f"{name}={category}" for category in encoder.categories]
                 notes += _category_notes(name, column, len(encoder.categories))
@@ -358,7 +367,7 @@ class Frame:
                 feature_names.append(name)
                 if num_missing := _count_missing(column):
                     missing_counts[name] = num_missing
-        if not encoded_columns:
+        if not encoders:
             raise BadDataError(
                 f"no column is usable as a feature: {format_ignored(ignored)}; add a numeric or "
                 "categorical column, or name one in data.keep_columns"
@@ -372,7 +381,7 @@ class Frame:
             notes.append(f"ignored columns: {format_ignored(unusable)}")
             notes.append(Info("to use such a column as a feature, name it in data.keep_columns"))
         return Features(
-            items=np.concatenate(encoded_columns, axis=1),
+            items=self._encode(encoders, len(feature_names)),
             names=tuple(feature_names),
             used=tuple(encoder.name for encoder in encoders),
             left=ignored,
@@ -380,6 +389,14 @@ class Frame:
             encoders=tuple(encoders),
             _revision=revision,
         )
+
+    def _encode(self, encoders: Sequence[ColumnEncoder], width: int) -> np.ndarray:
+        """Return the float32 matrix (N, width) of the encoders' features."""
+        items = np.empty((len(self), width), np.float32)
+        for rows in batch_slices(len(self), _BLOCK_ROWS):
+            parts = [encoder.encode(self.typed(encoder.name)[rows]) for encoder in encoders]
+            np.concatenate(parts, axis=1, out=items[rows])
+        return items
 
 
 def _check_one_hot_size(name: str, rows: int, categories: int, earlier_features: int) -> None:
@@ -391,7 +408,7 @@ def _check_one_hot_size(name: str, rows: int, categories: int, earlier_features:
     cause = f"column {name}: {categories:,} one-hot features of {rows:,} rows take {decimal(size)}"
     remedy = "merge rare categories, or name the column in data.exclude_columns"
     joined_size = size + feature_bytes * earlier_features
-    if 2 * joined_size > process_memory():  # Joining the columns copies them.
+    if 2 * joined_size > process_memory():  # Storing the matrix copies it.
         raise BadDataError(f"{cause}, too much to encode in this machine's memory; {remedy}")
     _log.warning("%s, so loading may take minutes; to avoid this, %s", cause, remedy)
 
@@ -416,7 +433,7 @@ def _category_notes(name: str, column: pa.ChunkedArray, count: int) -> Iterator[
     yield Info(
         f"column {name} is one-hot encoded as {count} features{empty}{_text_advice(name, column)}"
     )
-    if note := similar_names(column.drop_null().unique().to_pylist(), "categories"):
+    if note := similar_names(column.unique().drop_null().to_pylist(), "categories"):
         yield f"column {name}: {note}"
 
 
@@ -446,14 +463,13 @@ def format_ignored(left: dict[str, str]) -> str:
 def infer_type(name: str, column: pa.ChunkedArray) -> pa.ChunkedArray:
     """Convert a column to numbers, dates or strings, whichever its values represent."""
     import pyarrow as pa
-    import pyarrow.compute as pc
     import pyarrow.types as kinds
 
     column = without_dictionary(column)
     if kinds.is_decimal(column.type) or kinds.is_float16(column.type):  # Arrow lacks their kernels.
         return column.cast(pa.float64())
     if is_string(column):
-        return parsing.parse_column(name, pc.utf8_trim_whitespace(column))
+        return parsing.parse_column(name, trim(column))
     return column
 
 
@@ -489,7 +505,8 @@ def has_high_cardinality(training_rows: pa.ChunkedArray) -> bool:
     import pyarrow.compute as pc
 
     limit = min(MAX_CATEGORIES, max(2, len(training_rows) / 2))
-    return bool(pc.count_distinct(training_rows).as_py() > limit)
+    parts = training_rows[:FIRST_ROWS], training_rows
+    return any(pc.count_distinct(rows).as_py() > limit for rows in parts)
 
 
 def _reason_to_ignore(name: str, column: pa.ChunkedArray, training_rows: pa.ChunkedArray) -> str:
@@ -532,12 +549,16 @@ def is_number_or_boolean(column: pa.ChunkedArray | pa.Array) -> bool:
     return bool(_is_number(column) or kinds.is_boolean(column.type))
 
 
-def converts_to_floats(column: pa.ChunkedArray) -> bool:
-    """Return whether a column holds numbers, booleans or dates."""
+def holds_dates(column: pa.ChunkedArray) -> bool:
+    """Return whether a column holds dates, with or without times."""
     import pyarrow.types as kinds
 
-    is_date = kinds.is_timestamp(column.type) or kinds.is_date(column.type)
-    return bool(is_number_or_boolean(column) or is_date)
+    return bool(kinds.is_timestamp(column.type) or kinds.is_date(column.type))
+
+
+def converts_to_floats(column: pa.ChunkedArray) -> bool:
+    """Return whether a column holds numbers, booleans or dates."""
+    return is_number_or_boolean(column) or holds_dates(column)
 
 
 def _check_keepable(name: str, training_rows: pa.ChunkedArray) -> None:
@@ -560,13 +581,12 @@ def _check_keepable(name: str, training_rows: pa.ChunkedArray) -> None:
 
 def _is_row_number(column: pa.ChunkedArray) -> bool:
     """Return whether a column looks like row numbers: consecutive integers in any order."""
-    import pyarrow.compute as pc
-
-    bounds = pc.min_max(column).as_py()
-    if len(column) < 10 or column.null_count or bounds["max"] - bounds["min"] != len(column) - 1:
+    if len(column) < 10 or column.null_count:
         return False
-    values = np.sort(column.to_numpy())
-    return bool((np.diff(values) == 1).all())
+    values = column.to_numpy()
+    if values.max().item() - values.min().item() != len(column) - 1:
+        return False
+    return bool((np.diff(np.sort(values)) == 1).all())
 
 
 def _to_floats(name: str, column: pa.ChunkedArray) -> np.ndarray:
@@ -583,7 +603,8 @@ def _to_floats(name: str, column: pa.ChunkedArray) -> np.ndarray:
 
 
 def _check_range(name: str, values: np.ndarray) -> None:
-    if num_infinite := int((np.abs(values) > np.finfo(np.float32).max).sum()):
+    largest = np.finfo(np.float32).max
+    if num_infinite := np.count_nonzero((values > largest) | (values < -largest)):
         raise BadDataError(
             f"column {name}: {num_infinite:,} values are infinite or too large for float32; "
             "correct them or leave those cells empty"

@@ -6,6 +6,7 @@ import re
 from typing import TYPE_CHECKING
 
 from fedscale.data.custom.tables import parsing
+from fedscale.data.custom.tables.string_columns import Distinct, convert_all
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -28,14 +29,20 @@ _ORDERS = (
 
 def parse_dates(text: pa.ChunkedArray) -> pa.ChunkedArray | None:
     """Parse strings as such dates with optional times, or return None unless all of them are."""
+    distinct = Distinct(text)
+    iso_dates = convert_all(distinct.values, _all_to_iso)
+    dates = None if iso_dates is None else parsing.parse_dates(iso_dates)
+    return None if dates is None else distinct.by_row(dates)
+
+
+def _all_to_iso(text: pa.ChunkedArray) -> pa.ChunkedArray | None:
+    """Rewrite dates in any of the orders, or return None if some cell has none of them."""
     import pyarrow.compute as pc
 
     text = pc.utf8_lower(pc.utf8_normalize(text, "NFKC"))  # NFKC replaces no-break spaces.
     text = parsing.mask_missing(text)
     iso_dates = pc.coalesce(*(_to_iso(text, order) for order in _ORDERS))
-    if iso_dates.null_count > text.null_count:
-        return None
-    return parsing.parse_dates(iso_dates)
+    return None if iso_dates.null_count > text.null_count else iso_dates
 
 
 def _to_iso(text: pa.ChunkedArray, order: str) -> pa.ChunkedArray:

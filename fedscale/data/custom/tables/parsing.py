@@ -11,9 +11,17 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING
 
 from fedscale.data.custom.table import BadDataError
+from fedscale.data.custom.tables.string_columns import (
+    FIRST_ROWS,
+    Distinct,
+    convert_all,
+    may_contain,
+    trim,
+)
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -56,6 +64,8 @@ _UNIT = r"^([-+]?)\s*[€$£¥]\s*|\s*[%€$£¥]$"
 
 The group captures a plus or minus sign, so that replacing the match by it turns "-$5" into "-5".
 """
+_WORD = r"^.{0,20}[a-df-zA-DF-Z]"
+"""Matches a cell with an early letter, other than that of an exponent."""
 _MAX_CODES = 100
 """With more distinct labels than this, labels such as 1.10 are not suspected to be class codes."""
 
@@ -143,14 +153,11 @@ def _find_marks(
 
 def _first_examples(columns: Mapping[str, pa.ChunkedArray], mark: str) -> tuple[str, str]:
     """Describe the first certain and the first ambiguous use of `mark`. Either may be ""."""
-    import pyarrow.compute as pc
-
     certain = ambiguous = ""
     for name, column in columns.items():
         if certain and ambiguous:
             break
-        # This search is faster than the patterns, and rules out most columns.
-        if not pc.any(pc.match_substring(column, mark)).as_py():
+        if not may_contain(column, mark):
             continue
         if not certain and (value := _first_match(column, _pattern_for(_UNAMBIGUOUS, mark))):
             certain = f"column {name}: {value}"
@@ -191,15 +198,12 @@ def decimal_comma_in_formatted(columns: Mapping[str, pa.ChunkedArray]) -> bool:
     A formatted number has a unit, a typographic space or a typographic minus sign. `_find_marks`
     recognizes only plain numbers, so it would miss the decimal comma in such a file.
     """
-    import pyarrow.compute as pc
 
     def proves(mark: str, column: pa.ChunkedArray) -> bool:
         """Return whether `column` has a plain number in which `mark` must be the decimal mark."""
         return bool(_first_match(column, _pattern_for(_UNAMBIGUOUS, mark)))
 
-    with_commas = [
-        column for column in columns.values() if pc.any(pc.match_substring(column, ",")).as_py()
-    ]
+    with_commas = [column for column in columns.values() if may_contain(column, ",")]
     has_plain_comma = any(proves(",", column) for column in with_commas)
     if has_plain_comma:
         return False
@@ -213,9 +217,11 @@ def decimal_comma_in_formatted(columns: Mapping[str, pa.ChunkedArray]) -> bool:
 
 
 def _plain_digits(column: pa.ChunkedArray) -> pa.ChunkedArray:
-    """Remove the units of numbers, and replace their typographic spaces and minus signs."""
+    """Return the cells that may be numbers, without units or typographic spaces and signs."""
     import pyarrow.compute as pc
 
+    column = Distinct(column).values
+    column = column.filter(pc.invert(pc.match_substring_regex(column, _WORD)))
     column = pc.replace_substring_regex(column, _SPACES, " ")
     column = pc.replace_substring(column, "−", "-")
     return pc.replace_substring_regex(column, _UNIT, r"\1")
@@ -233,8 +239,11 @@ def _first_match(column: pa.ChunkedArray, pattern: str) -> str:
     """Return the first value that matches `pattern`, or "" if none does."""
     import pyarrow.compute as pc
 
-    row = pc.index(pc.match_substring_regex(column, pattern), True).as_py()  # -1 without a match
-    return "" if row < 0 else str(column[row].as_py())
+    for rows in (column[:FIRST_ROWS], column[FIRST_ROWS:]):
+        row = pc.index(pc.match_substring_regex(rows, pattern), True).as_py()
+        if row >= 0:
+            return str(rows[row].as_py())
+    return ""
 
 
 def parse_column(name: str, column: pa.ChunkedArray, mark: str = ".") -> pa.ChunkedArray:
@@ -253,17 +262,31 @@ def parse_column(name: str, column: pa.ChunkedArray, mark: str = ".") -> pa.Chun
     # Plain numbers need no cleaning. `_cast` returns None unless it can convert every value.
     if mark == "." and (numbers := _cast(column, pa.float64())) is not None:
         return numbers
-    text = mask_missing(column)
+    distinct = Distinct(column)
+    text = mask_missing(distinct.values)
     if text.null_count == len(text):
-        return pa.chunked_array([pa.nulls(len(text))])
-    if (numbers := _cast(_normalize_numbers(text, mark), pa.float64())) is not None:
-        return numbers
+        return pa.chunked_array([pa.nulls(len(column))])
+    if (numbers := convert_all(text, partial(_parse_numbers, mark=mark))) is not None:
+        return distinct.by_row(numbers)
     if (booleans := _cast(text, pa.bool_())) is not None:
-        return booleans
+        return distinct.by_row(booleans)
     if (dates := parse_dates(text)) is not None:
-        return dates
-    _reject_mixed(name, text, mark)
+        return distinct.by_row(dates)
+    _reject_mixed(name, distinct, text, mark)
     return mask_empty(column)
+
+
+def _parse_numbers(text: pa.ChunkedArray, mark: str) -> pa.ChunkedArray | None:
+    """Parse numbers in any format, or return None if some cell is not a number."""
+    import pyarrow as pa
+    import pyarrow.compute as pc
+
+    numbers = None
+    if mark == ".":
+        numbers = _cast(text, pa.float64())
+    elif not may_contain(text, "."):  # A point would separate thousands.
+        numbers = _cast(pc.replace_substring(text, ",", "."), pa.float64())
+    return _cast(_normalize_numbers(text, mark), pa.float64()) if numbers is None else numbers
 
 
 def _cast(column: pa.ChunkedArray, arrow_type: pa.DataType) -> pa.ChunkedArray | None:
@@ -271,7 +294,7 @@ def _cast(column: pa.ChunkedArray, arrow_type: pa.DataType) -> pa.ChunkedArray |
     import pyarrow as pa
 
     try:
-        return column.cast(arrow_type)
+        return convert_all(column, lambda rows: rows.cast(arrow_type))
     except pa.ArrowInvalid:
         return None
 
@@ -282,7 +305,13 @@ def mask_missing(column: pa.ChunkedArray) -> pa.ChunkedArray:
     import pyarrow.compute as pc
 
     is_missing = pc.is_in(pc.utf8_lower(column), pa.array(MISSING, column.type))
-    return pc.if_else(is_missing, None, column)
+    return _mask(column, is_missing)
+
+
+def _mask(column: pa.ChunkedArray, is_missing: pa.ChunkedArray) -> pa.ChunkedArray:
+    import pyarrow.compute as pc
+
+    return pc.if_else(is_missing, None, column) if pc.any(is_missing).as_py() else column
 
 
 def _normalize_numbers(text: pa.ChunkedArray, mark: str) -> pa.ChunkedArray:
@@ -307,16 +336,23 @@ def _normalize_numbers(text: pa.ChunkedArray, mark: str) -> pa.ChunkedArray:
     return text
 
 
-def _reject_mixed(name: str, text: pa.ChunkedArray, mark: str) -> None:
-    """Raise `BadDataError` if a mostly numeric column has a non-numeric cell, such as a typo."""
+def _reject_mixed(name: str, distinct: Distinct, text: pa.ChunkedArray, mark: str) -> None:
+    """Raise `BadDataError` if a mostly numeric column has a non-numeric cell, such as a typo.
+
+    `text` has the `distinct` values, with nulls for the missing ones.
+    """
     import pyarrow.compute as pc
 
-    is_number = pc.match_substring_regex(_normalize_numbers(text, mark), PLAIN_NUMBER)
-    num_present = len(text) - text.null_count
-    if pc.sum(is_number).as_py() > 0.5 * num_present:
+    is_word = distinct.by_row(pc.match_substring_regex(text, _WORD))
+    if pc.mean(is_word).as_py() >= 0.5:
+        return
+    numbers = _normalize_numbers(text, mark)
+    is_number = distinct.by_row(pc.match_substring_regex(numbers, PLAIN_NUMBER))
+    if pc.mean(is_number).as_py() > 0.5:
         row = pc.index(is_number, False).as_py()
+        cell = distinct.by_row(text)[row].as_py()
         raise BadDataError(
-            f"column {name}: {str(text[row].as_py())[:40]!r} in row {row + 1} is not a number, "
+            f"column {name}: {cell[:40]!r} in row {row + 1} is not a number, "
             "unlike most of the column; correct it or leave the cell empty"
         )
 
@@ -324,28 +360,28 @@ def _reject_mixed(name: str, text: pa.ChunkedArray, mark: str) -> None:
 def to_strings(column: pa.ChunkedArray) -> pa.ChunkedArray:
     """Convert a scalar column to strings without surrounding whitespace."""
     import pyarrow as pa
-    import pyarrow.compute as pc
 
-    return pc.utf8_trim_whitespace(column.cast(pa.large_string()))
+    return trim(column.cast(pa.large_string()))
 
 
 def mask_empty(column: pa.ChunkedArray) -> pa.ChunkedArray:
     """Replace the empty strings in a table column by nulls."""
     import pyarrow.compute as pc
 
-    return pc.if_else(pc.equal(column, ""), None, column)
+    return _mask(column, pc.equal(column, ""))
 
 
 def has_decimal_labels(column: pa.ChunkedArray) -> bool:
     """Return whether labels are mostly numeric, some with decimals or thousands separators."""
     import pyarrow.compute as pc
 
-    column = pc.replace_substring_regex(column, _SPACES, " ")
-    is_number = pc.match_substring_regex(column, _NUMBER)
+    distinct = Distinct(column)
+    labels = pc.replace_substring_regex(distinct.values, _SPACES, " ")
+    is_number = pc.match_substring_regex(labels, _NUMBER)
     # The last mark must be followed by a non-zero fraction, as in 1.5, or by three digits, as in
     # 1,000. Labels such as 1.0 and 1.00 do not match, because they are plain integers.
-    has_mark = pc.match_substring_regex(column, r"[.,](\d*[1-9]\d*|\d{3})$")
-    number_share = pc.mean(is_number).as_py() or 0
+    has_mark = pc.match_substring_regex(labels, r"[.,](\d*[1-9]\d*|\d{3})$")
+    number_share = pc.mean(distinct.by_row(is_number)).as_py() or 0
     return number_share > 0.5 and bool(pc.any(pc.and_(is_number, has_mark)).as_py())
 
 
@@ -396,15 +432,17 @@ def parse_labels(column: pa.ChunkedArray) -> pa.ChunkedArray:
     import pyarrow as pa
     import pyarrow.compute as pc
 
+    distinct = Distinct(column)
+    labels = distinct.values
     # The labels are integers if all have at most 16 digits and no leading zero. A fraction of
     # zeros, as in 3.0, is allowed and removed.
-    if pc.all(pc.match_substring_regex(column, r"^(0|-?[1-9]\d{0,15})([.,]0+)?$")).as_py():
-        return pc.replace_substring_regex(column, r"[.,]0+$", "").cast(pa.int64())
+    if pc.all(pc.match_substring_regex(labels, r"^(0|-?[1-9]\d{0,15})([.,]0+)?$")).as_py():
+        return distinct.by_row(pc.replace_substring_regex(labels, r"[.,]0+$", "").cast(pa.int64()))
     # The labels are floats if all are decimal numbers and at least one of them is not whole.
-    if pc.all(pc.match_substring_regex(column, r"^-?\d*([.,]\d+)?$")).as_py():
-        numbers = _cast(pc.replace_substring(column, ",", "."), pa.float64())
+    if pc.all(pc.match_substring_regex(labels, r"^-?\d*([.,]\d+)?$")).as_py():
+        numbers = _cast(pc.replace_substring(labels, ",", "."), pa.float64())
         if numbers is not None and pc.any(pc.not_equal(pc.floor(numbers), numbers)).as_py():
-            return numbers
+            return distinct.by_row(numbers)
     return mask_empty(column)
 
 
@@ -416,6 +454,8 @@ _DATES = {
 """The `strptime` format for each date pattern in which the order of day and month is known."""
 _SLASHED_DATE = r"^\d{1,2}/\d{1,2}/\d{4}"
 """Matches dates such as 3/4/2020, in which either the day or the month may be first."""
+_DATE_START = r"^\d+[-/.]\d+[-/.]"
+"""Matches every cell that one of those patterns matches."""
 
 
 def date_format(column: pa.ChunkedArray, default: str = "") -> str:
@@ -425,7 +465,10 @@ def date_format(column: pa.ChunkedArray, default: str = "") -> str:
     """
     import pyarrow.compute as pc
 
-    text = mask_missing(to_strings(column))
+    first_rows = mask_missing(to_strings(column[:FIRST_ROWS]))
+    if not pc.all(pc.match_substring_regex(first_rows, _DATE_START), min_count=0).as_py():
+        return ""
+    text = mask_missing(Distinct(to_strings(column)).values)
     for pattern, strptime_format in _DATES.items():
         if pc.all(pc.match_substring_regex(text, pattern)).as_py():
             return strptime_format

@@ -15,7 +15,7 @@ from fedscale.data.custom.tables.column_sample import (
     is_below_chance,
     label_distances,
 )
-from fedscale.data.custom.tables.frame import is_number_or_boolean
+from fedscale.data.custom.tables.frame import holds_dates, is_number_or_boolean
 from fedscale.data.partition.partitioning import group_rows
 
 if TYPE_CHECKING:
@@ -43,10 +43,8 @@ class Series(NamedTuple):
 
 def holds_times(name: str, column: pa.ChunkedArray) -> bool:
     """Return whether a typed column says when each row was recorded."""
-    import pyarrow as pa
-
     key = name_key(name)
-    if pa.types.is_timestamp(column.type) or pa.types.is_date(column.type):
+    if holds_dates(column):
         return not _BIRTH.search(key)
     if not is_number_or_boolean(column) or _BIRTH.search(key):
         return False

@@ -32,6 +32,7 @@ from fedscale.data.custom.tables.fold_column import HELD_OUT, count_folds, numbe
 from fedscale.data.custom.tables.frame import (
     MAX_CATEGORIES,
     Frame,
+    has_high_cardinality,
     is_number_or_boolean,
     is_prose,
     is_string,
@@ -192,7 +193,7 @@ def _split_marks(name: str, column: pa.ChunkedArray) -> pa.ChunkedArray | None:
 def _split_names_in(name: str, column: pa.ChunkedArray) -> list[str]:
     """Return a column's values if at least half name splits, among them training and test."""
     column = without_dictionary(column)
-    if not is_string(column) or is_prose(name, column):
+    if not is_string(column) or is_prose(name, column) or has_high_cardinality(column):
         return []
     distinct = column.unique().drop_null()
     if len(distinct) > min(MAX_CATEGORIES, len(column) // 2):  # such as the paths train/1.png
