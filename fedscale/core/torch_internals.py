@@ -275,6 +275,17 @@ def describe_global_hooks(*, of_optimizers: bool = True) -> str:
     return "global hooks are registered" if any(registries) else ""
 
 
+def step_hooks(optimizer: Any) -> tuple[list[Any], list[Any]] | None:
+    """Return the hooks before and after an optimizer's step, in order; None if they are unknown."""
+    global_pre_hooks, global_post_hooks = _GLOBAL_OPTIMIZER_HOOKS
+    try:
+        pre_hooks = [*global_pre_hooks.values(), *optimizer._optimizer_step_pre_hooks.values()]
+        post_hooks = [*optimizer._optimizer_step_post_hooks.values(), *global_post_hooks.values()]
+    except AttributeError:
+        return None
+    return pre_hooks, post_hooks
+
+
 # Measuring the cost of training
 
 
