@@ -96,6 +96,7 @@ def prompted(**keys):
 
 PRIVATE = {"privacy.name": "dp_sgd", "privacy.noise": 0, "privacy.clip": 0.5}
 MOMENTUM = {"optimizer.momentum": 0.9, "optimizer.weight_decay": 0.01}
+CLIPPED = {"optimizer.max_grad_norm": 0.1}
 LIVE_NODES = {"graph.name": "complete", "regime.mix_after": "batch"}
 EVA = {"backbone.name": "timm:eva02_tiny_patch14_224", "backbone.image_size": 28}
 RUNS = {
@@ -104,6 +105,7 @@ RUNS = {
     "hooked": lambda: small(backbone=hooked),
     "compiled": lambda: small(backbone=compiled),
     "momentum": lambda: small(algorithm=Plain(), **MOMENTUM),
+    "clipped": lambda: small(algorithm=Plain(), optimizer="adam", **CLIPPED),
     "gossip": lambda: small("dpsgd", algorithm=Plain(), **LIVE_NODES),
     "fedrep": lambda: small("fedrep"),
     "unusual": lambda: unusual(**{"local.batch_size": 7}),
@@ -137,6 +139,8 @@ REPLACEABLE = {
     "_load_state_dict_post_hooks": "gossip",
     "_load_state_dict_pre_hooks": "gossip",
     "_log_softmax_backward_data": "perceptron",
+    "_optimizer_step_post_hooks": "clipped",
+    "_optimizer_step_pre_hooks": "clipped",
     "_orig_mod": "compiled",
     "_parameters": "gossip",
     "_reorder_linear_weight": "prompts",

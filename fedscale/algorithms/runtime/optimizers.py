@@ -4,8 +4,8 @@
 builds the optimizer for those groups.
 
 Throughout, `settings` is the run's `fs.Optimizer`, which holds the `optimizer.*` settings and has
-its own update rule for many clients at once. Its SGD, Adam and AdamW map to their `torch.optim`
-counterparts, a `TorchOptimizer` builds its own, and `_ComponentOptimizer` adapts any other.
+its own update rule for many clients at once. Its SGD, Adam and AdamW map to the classes in
+`lean_optimizers`, a `TorchOptimizer` builds its own, and `_ComponentOptimizer` adapts any other.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from typing import Any, cast
 import torch
 from torch import Tensor, nn
 
+from fedscale.algorithms.runtime import lean_optimizers
 from fedscale.core.containers.mappings import without
 from fedscale.core.part import Clients
 from fedscale.core.payload import Payload
@@ -126,13 +127,13 @@ def torch_optimizer(
     optimizer: torch.optim.Optimizer
     if type(settings) is SGD:
         nesterov = settings._is_nesterov
-        optimizer = torch.optim.SGD(
+        optimizer = lean_optimizers.SGD(
             groups, momentum=settings.momentum, nesterov=nesterov, **options
         )
     elif isinstance(settings, TorchOptimizer):
         optimizer = settings._build(groups)
     elif type(settings) is Adam or type(settings) is AdamW:
-        adam_class = torch.optim.Adam if type(settings) is Adam else torch.optim.AdamW
+        adam_class = lean_optimizers.Adam if type(settings) is Adam else lean_optimizers.AdamW
         optimizer = adam_class(groups, betas=(settings.beta1, settings.beta2), **options)
     elif group_options:
         raise ValueError(
@@ -177,11 +178,11 @@ def _clip(optimizer: Any, settings: Optimizer) -> None:
     """Clip the joint norm of all gradients, if the run sets a limit."""
     if settings.max_grad_norm:
         parameters = parameters_in(optimizer.param_groups)
-        torch.nn.utils.clip_grad_norm_(parameters, settings.max_grad_norm)
+        lean_optimizers.clip_gradients(parameters, settings.max_grad_norm)
 
 
 class _InternalSGD:
-    """The steps of `torch.optim.SGD` without its wrappers, which slow small models by a fifth."""
+    """The steps of `torch.optim.SGD` without its hooks and options, which slow small models."""
 
     def __init__(self, groups: list[dict[str, Any]], settings: SGD) -> None:
         self.param_groups = groups
