@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 
 CHUNK = 1 << 22
 """Approximate number of bytes of an array that are hashed at a time."""
+_MAX_BATCH_FILES = 64
 _MAX_PADDED_CHARACTERS = 10**9
 """Beyond this, strings of which one is far longer than the others are hashed without padding."""
 
@@ -59,10 +60,13 @@ def hash_files(
             return remembered
     file_hashes = {} if known is None else known
     unhashed_paths = [file.path for file in files if file.path not in file_hashes]
-    with ThreadPoolExecutor(min(8, 2 * cpu_count())) as pool:
-        file_hashes.update(
-            zip(unhashed_paths, pool.map(hash_file, unhashed_paths, chunksize=64), strict=True)
-        )
+    # A task costs as much as hashing a small file, so each has several, unless there are few.
+    threads = min(8, 2 * cpu_count())
+    batch_size = min(_MAX_BATCH_FILES, 1 + len(unhashed_paths) // (4 * threads))
+    batches = [unhashed_paths[batch] for batch in batch_slices(len(unhashed_paths), batch_size)]
+    with ThreadPoolExecutor(threads) as pool:
+        for hashes in pool.map(_hash_each, batches):
+            file_hashes.update(hashes)
     combined = hashlib.sha256()
     for file in files:
         combined.update(_encode_name(file.name) + file_hashes[file.path])
@@ -70,6 +74,10 @@ def hash_files(
     with suppress(StoreError):  # without a writable cache, the hash is recomputed next time
         write_bytes(cache_file.parent, cache_file.name, digest.encode())
     return digest
+
+
+def _hash_each(paths: Sequence[str]) -> dict[str, bytes]:
+    return {path: hash_file(path) for path in paths}
 
 
 def _encode_name(name: str) -> bytes:

@@ -19,11 +19,14 @@ from typing import Any
 import numpy as np
 from rich.filesize import decimal
 
+from fedscale.core.containers.slicing import batch_slices
 from fedscale.data.custom.images import float_images
 from fedscale.data.custom.table import BadDataError, Info
 from fedscale.data.process_memory import process_memory
 from fedscale.data.size_limits import check_padding
 
+_RESCALED_VALUES = 1 << 17
+"""The number of pixel values that are rescaled at once, which stay in the processor's cache."""
 CHANNELS = (1, 3, 4)
 """The channel counts of greyscale, RGB and RGBA images."""
 FLAT_IMAGE_SHAPES = {28 * 28: (1, 28, 28), 3 * 32 * 32: (3, 32, 32)}
@@ -297,11 +300,14 @@ def _to_uint8(pixels: np.ndarray, pixel_range: PixelRange) -> np.ndarray:
     """Map the pixel range linearly to the integers from 0 to 255."""
     black, white = pixel_range
     needs_rescaling = pixel_range != UINT8_RANGE or pixels.dtype.kind == "f"
-    if needs_rescaling:
-        if black:
-            pixels = pixels - np.float32(black)
-        pixels = np.rint(pixels * np.float32(255 / (white - black)))
-    return pixels.astype(np.uint8, copy=False)
+    if not needs_rescaling:
+        return pixels.astype(np.uint8, copy=False)
+    levels = np.empty_like(pixels, np.uint8, subok=False)
+    images_per_chunk = max(1, _RESCALED_VALUES // pixels[0].size)
+    for chunk in batch_slices(len(pixels), images_per_chunk):
+        shifted = pixels[chunk] - np.float32(black) if black else pixels[chunk]
+        levels[chunk] = np.rint(shifted * np.float32(255 / (white - black)))
+    return levels
 
 
 def _as_rgb(images: np.ndarray) -> np.ndarray:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 import sys
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from io import BytesIO
@@ -22,6 +22,7 @@ from fedscale.core.containers.slicing import batch_slices
 from fedscale.core.machine import cpu_count
 from fedscale.data.custom.images.image_files import (
     TooManyPixelsError,
+    ends_with_pixels,
     open_image,
     without_size_warnings,
 )
@@ -89,7 +90,12 @@ class Decoder:
         """
         self.encoded = encoded
         self.threads = cpu_count()
-        scan = self._scan()
+        try:
+            scan = self._scan(partial(_inspect, verifies=False))
+        except TooManyPixelsError:
+            raise
+        except BadDataError:  # The message should also count the files with damaged pixels.
+            scan = self._scan(_inspect)
 
         # 16-bit grey and colour images each need some shift to fit into 8 bits, and all images use
         # the larger one. Without 16-bit images, `needed_shifts` is empty and the shift is unused.
@@ -119,12 +125,12 @@ class Decoder:
                 f"{self.size[0]}x{self.size[1]}, the most common size"
             )
 
-    def _scan(self) -> _Scan:
+    def _scan(self, inspect: Callable[[str | bytes], _ImageProperties]) -> _Scan:
         """Count the images of each size, and find the brightest 16-bit values."""
         plain_modes = set()
         sizes: Counter[tuple[int, int]] = Counter()
         brightest_grey = brightest_colour = multi_frame_count = 0
-        for block in self._map_in_blocks(_inspect, "checking images", BLOCK):
+        for block in self._map_in_blocks(inspect, "checking images", BLOCK):
             for size, brightest, is_colour16, has_frames, plain_mode in block:
                 plain_modes.add(plain_mode)
                 multi_frame_count += has_frames
@@ -276,16 +282,20 @@ def inspect_image(source: str | bytes) -> tuple[tuple[int, int], int]:
     return properties.size, properties.brightest
 
 
-def _inspect(source: str | bytes) -> _ImageProperties:
-    from PIL import ExifTags
+def _inspect(source: str | bytes, verifies: bool = True) -> _ImageProperties:
+    """Examine an image file. Without `verifies`, a PNG file is decoded only where necessary."""
+    from PIL import ExifTags, Image
 
     with open_image(source) as image:
         width, height = image.size
         # These two calls need an undecoded image, so they precede `getexif`, which may decode it.
         is_colour16 = bool(_match_colour16_mode(image))
         brightest = brightest_value(image)
+        # The `getexif` of a PNG file decodes it, to reach any metadata after its pixels.
+        skips_pixels = not verifies and ends_with_pixels(image)
+        exif = Image.Image.getexif(image) if skips_pixels else image.getexif()
         # These EXIF orientations turn the image by 90 degrees.
-        is_rotated = image.getexif().get(ExifTags.Base.Orientation, 1) in (5, 6, 7, 8)
+        is_rotated = exif.get(ExifTags.Base.Orientation, 1) in (5, 6, 7, 8)
         size = (height, width) if is_rotated else (width, height)
         # The further frames of a camera's JPEG file (MPO) are only previews.
         has_frames = image.format != "MPO" and getattr(image, "is_animated", False)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 import warnings
 from collections.abc import Iterator
@@ -13,6 +14,9 @@ from fedscale.data.custom.table import BadDataError
 
 _LARGE_PIXELS = 1 << 25
 """A larger image needs about half a gigabyte while it is decoded."""
+_CHUNK_HEADER_BYTES = 8
+_CHECKSUM_BYTES = 4
+"""A chunk of a PNG file has a header with its length and type, then its data, then a checksum."""
 _large_image_lock = threading.RLock()
 
 
@@ -48,6 +52,18 @@ def open_image(source: Any, formats: list[str] | None = None) -> Iterator[Any]:
             yield image
     except Image.DecompressionBombError:
         raise TooManyPixelsError from None
+
+
+def ends_with_pixels(image: Any) -> bool:
+    """Return whether an undecoded image is a whole PNG file without metadata after its pixels."""
+    if image.format != "PNG" or not image.tile:
+        return False
+    _, _, pixels_offset, _ = image.tile[0]
+    image.fp.seek(pixels_offset - _CHUNK_HEADER_BYTES)
+    while (header := image.fp.read(_CHUNK_HEADER_BYTES)).endswith(b"IDAT"):
+        length = int.from_bytes(header[:4], "big")
+        image.fp.seek(length + _CHECKSUM_BYTES, os.SEEK_CUR)
+    return bool(header.endswith(b"IEND"))
 
 
 @contextmanager
