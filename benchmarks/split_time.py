@@ -5,8 +5,8 @@ python benchmarks/split_time.py
 Times are CPU seconds. Drawing covers the search for false features and for related rows, and the
 choice of the test set. Reading is the rest of the first load of a CSV file.
 
-On an AMD EPYC, drawing takes 5 % of the time of reading for independent rows, 9 % for patients,
-12 % for an oversampled table and 4 % for a series.
+On an AMD EPYC, drawing takes 7 % of the time of reading for independent rows, 12 % for patients,
+27 % for an oversampled table and 5 % for a series.
 """
 
 from __future__ import annotations
