@@ -153,11 +153,12 @@ def _with_saved_columns(
 def _with_saved_offsets(dataset: Dataset, saved: InputFormat) -> Dataset:
     """Shift an array's features as the saved model's were. Column encoders do so for a table."""
     own = json.loads(dataset.preprocessing or "{}")
-    expected = Preprocessor(saved)
-    has_same_shape = dataset.train.images[0].shape[1:] == expected.shape
+    reader = Preprocessor(saved)
+    expected = offsets.stored(reader.settings)
+    has_same_shape = dataset.train.images[0].shape[1:] == reader.shape
     if "columns" in own or dataset.train.has_images or not has_same_shape:
         return dataset
-    shift = offsets.stored(own) - offsets.stored(expected.settings)
+    shift = offsets.stored(own) - expected
     if not shift.any():
         return dataset
     shifted = dataset._map_inputs(lambda samples: (samples[:] + shift).astype(np.float32))
