@@ -58,7 +58,7 @@ def init_local(directory: Path, **options: Any) -> None:
     import ray
 
     try:
-        with _quick_start(options.get("log_to_driver", True)):
+        with _quick_start(options.get("log_to_driver", True)), _without_dashboard_agent():
             ray.init(address="local", _temp_dir=str(directory), **options)
     except (RuntimeError, TypeError) as error:
         if "_temp_dir" not in str(error):
@@ -104,6 +104,48 @@ def _quick_start(forward_logs: bool) -> Iterator[None]:
             # Ray calls the autoscaler's process the monitor.
             for name in ("start_monitor", *(() if forward_logs else ("start_log_monitor",))):
                 undo.enter_context(_override(Node, name, lambda node: None))
+        yield
+
+
+@contextmanager
+def _without_dashboard_agent() -> Iterator[None]:
+    """Omit the process that collects a node's metrics for the dashboard, inside a `with` block."""
+    with ExitStack() as undo:
+        with _fallback("a local session starts an unused process"):
+            from ray import _raylet
+            from ray._private import services
+
+            start_process = services.start_ray_process
+            persist_port = _raylet.persist_port  # type: ignore[attr-defined]
+
+            def start(command: list[str], process_type: str, **options: Any) -> Any:
+                if process_type == "raylet":
+                    flags = dict(word.split("=", 1) for word in command if "=" in word)
+                    # The raylet waits for the agent's ports. -1 marks a service that is not in use.
+                    for name in ("metrics_agent", "metrics_export", "dashboard_agent_listen"):
+                        persist_port(flags["--session_dir"], flags["--node_id"], f"{name}_port", -1)
+                    # The raylet refuses an empty command, but starts nothing for a blank one.
+                    command = [*command, "--dashboard_agent_command= "]
+                return start_process(command, process_type, **options)
+
+            undo.enter_context(_override(services, "start_ray_process", start))
+        yield
+
+
+@contextmanager
+def trials_without_runtime_env() -> Iterator[None]:
+    """Make Ray Tune start its actors without a runtime environment inside a `with` block.
+
+    Tune uses one to pass on some of the driver's environment variables, which a local session's
+    processes inherit anyway. A process with a runtime environment starts Python and imports Ray
+    twice.
+    """
+    with ExitStack() as undo:
+        with _fallback("worker processes start more slowly"):
+            from ray.tune.execution import class_cache
+
+            undo.enter_context(_override(class_cache, "DEFAULT_ENV_VARS", {}))
+            undo.enter_context(_override(class_cache, "ENV_VARS_TO_PROPAGATE", set()))
         yield
 
 

@@ -1,5 +1,6 @@
 """Ray's private interfaces: used in one module, present in the pinned version, and optional."""
 
+import os
 import re
 import subprocess
 from pathlib import Path
@@ -9,7 +10,8 @@ import pytest
 from ray._private import node, ray_constants
 
 import fedscale
-from fedscale.cluster import local, ray_internals, sessions
+from fedscale.cluster import local, ray_internals
+from fedscale.sweep import tune_runner
 
 
 def test_only_one_module_imports_private_ray_modules():
@@ -23,12 +25,23 @@ def test_only_one_module_imports_private_ray_modules():
 @pytest.mark.filterwarnings("error:this Ray version")
 def test_pinned_ray_needs_no_fallback():
     import ray
+    from ray.tune.execution.class_cache import _ActorClassCache
 
     assert ray_constants.ENABLE_RAY_CLUSTERS_ENV_VAR == "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"
-    with sessions.session("local"):
+    with tune_runner._tune_session("local"):
         pids = ray_internals.prepare_shutdown(force=False)
-        assert {psutil.Process(pid).name() for pid in pids} == {"gcs_server", "raylet"}
+        processes = {psutil.Process(pid).name(): psutil.Process(pid) for pid in pids}
+        assert processes.keys() == {"gcs_server", "raylet"}
+        (agent,) = processes["raylet"].children()  # Neither a dashboard agent nor an idle worker
+        assert agent.cmdline()[0].startswith("ray::RuntimeEnvAgent")
         assert ray_internals.diagnose_cluster(ray.get_runtime_context().gcs_address, "") == ""
+
+        class Trainable:
+            def environment(self):
+                return ray.get_runtime_context().runtime_env, os.environ["RAY_CHDIR_TO_TRIAL_DIR"]
+
+        actor = _ActorClassCache().get(Trainable).remote()
+        assert ray.get(actor.environment.remote(), timeout=60) == ({}, "0")
 
 
 def test_missing_interface_warns_and_keeps_the_other_overrides(monkeypatch):
