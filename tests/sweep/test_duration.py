@@ -220,3 +220,21 @@ def test_a_dry_run_prints_the_duration_first(tmp_path, monkeypatch, capsys):
     lines = capsys.readouterr().out.splitlines()
     heading = lines.index("sweep fedavg at scale offline")
     assert lines[heading + 1].startswith("estimated duration: 1 to 2 hours")
+
+
+def test_runs_that_differ_only_in_learning_rates_are_timed_once(monkeypatch):
+    timed = []
+
+    def time_run(run, *_):
+        timed.append(run.local.batch_size)
+        return 1.0, run.local.batch_size
+
+    monkeypatch.setattr(duration, "_time_run", time_run)
+    examples = {
+        f"{size} {rate}": fs.preset("fedavg", **{"local.batch_size": size, "local.lr": rate})
+        for rate in (0.1, 0.2)
+        for size in (4, 8)
+    }
+    seconds, _, _ = duration._time_examples(examples, lambda run: None)
+    assert timed == [4, 8]
+    assert seconds == {"4 0.1": 5.0, "8 0.1": 9.0, "4 0.2": 5.0, "8 0.2": 9.0}

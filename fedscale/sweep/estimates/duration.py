@@ -267,9 +267,14 @@ def _time_examples(examples: dict[str, RunConfig], load: Callable[[RunConfig], P
     other_keys = [key for key in examples if key not in first_keys]
 
     timings: dict[str, _Timing] = {}
+    timings_by_work: dict[str, _Timing] = {}
     latest_failure = ""
     spent_seconds = 0.0
     for key in [*first_keys, *other_keys]:
+        work = _work_key(examples[key])
+        if work in timings_by_work:
+            timings[key] = timings_by_work[work]
+            continue
         # A timing is needed if it is the first of its method, or if none has succeeded yet. It may
         # start during the first half of the hard limit, that is, within 20 seconds. Any other
         # timing is optional, and may start only within the 8 seconds of `BUDGET`.
@@ -284,6 +289,7 @@ def _time_examples(examples: dict[str, RunConfig], load: Callable[[RunConfig], P
                 problem = load(examples[key])
                 started = time.perf_counter()
                 timings[key] = _time_run(examples[key], problem, FIRST_BUDGET - spent_seconds)
+                timings_by_work[work] = timings[key]
         except TimeoutError:
             latest_failure = f"a few training steps take longer than {FIRST_BUDGET:g} seconds"
         except Exception as error:  # One line suffices, since the real sweep reports it in full.
@@ -298,6 +304,12 @@ def _time_examples(examples: dict[str, RunConfig], load: Callable[[RunConfig], P
     if len(timed_methods) < len(first_keys):
         source += f" of only {', '.join(timed_methods)}"
     return _Timed(_extrapolate(examples, timings), source)
+
+
+def _work_key(run: RunConfig) -> str:
+    """Return a key that is equal for runs that differ only in their seeds and learning rates."""
+    settings = without(run.flat(), "seed")
+    return repr({key: value for key, value in settings.items() if not key.endswith(".lr")})
 
 
 def _first_key_of_each_method(examples: dict[str, RunConfig]) -> list[str]:
