@@ -97,6 +97,10 @@ class Checkpoint:
         return self.read_best() if self.read_best else self
 
 
+class DamagedCheckpointError(DamagedFileError):
+    """A file of a checkpoint is corrupt or incomplete."""
+
+
 def write(
     root: str, sweep: str, run_id: str, saved: Checkpoint, base: Shards | None = None
 ) -> Shards:
@@ -139,6 +143,14 @@ def read(folder: files.Place, run_id: str) -> Checkpoint | None:
     Raises:
         StoreError: the storage cannot be read at the moment.
     """
+    try:
+        return read_intact(folder, run_id)
+    except DamagedCheckpointError:
+        return None
+
+
+def read_intact(folder: files.Place, run_id: str) -> Checkpoint | None:
+    """Like `read`, but raise DamagedCheckpointError if the checkpoint is damaged."""
     source = _find_after(folder, run_id, None)
     return read_file(source) if source else None
 
@@ -146,30 +158,6 @@ def read(folder: files.Place, run_id: str) -> Checkpoint | None:
 def _find_after(folder: files.Place, run_id: str, after: str | None) -> CheckpointFiles | None:
     attempts = checkpoint_files.attempts(*files.locate(folder), run_id)
     return find(folder, run_id, checkpoint_files.later_than(after, attempts))
-
-
-def damaged_file(folder: files.Place, run_id: str, after: str | None = None) -> str:
-    """Return the path of a file that makes a run's checkpoint unreadable, or "" if none does.
-
-    `after` is as in `resumable`.
-    """
-    source = _find_after(folder, run_id, after)
-    return damaged_file_of(source) if source else ""
-
-
-def damaged_file_of(source: CheckpointFiles) -> str:
-    """Return the path of a file that makes an attempt's checkpoint unreadable, or ""."""
-    content, is_final = source.read_main_file()
-    if content is None:
-        return ""
-    try:
-        _decode(content, source.shard_folder)
-    except DamagedFileError as error:
-        return error.path
-    except _PARSE_ERRORS:
-        name = source.final if is_final else source.interim
-        return files.display_path(files.join(source.folder, name))
-    return ""
 
 
 def find(folder: files.Place, run_id: str, attempts: Sequence[str]) -> CheckpointFiles | None:
@@ -194,6 +182,7 @@ def resumable(root: str, sweep: str, run_id: str, after: str | None = None) -> C
     only the attempts that are later than the one with this ID count.
 
     Raises:
+        DamagedCheckpointError: the checkpoint is damaged.
         StoreError: the checkpoint or the results cannot be read.
     """
     if not root:  # The run does not save its results.
@@ -383,10 +372,23 @@ def _file_sizes(place: str) -> dict[str, int]:
 
 
 def read_file(source: CheckpointFiles) -> Checkpoint | None:
-    """Read the checkpoint in these files, or return None if there is none."""
+    """Read the checkpoint in these files, or return None if there is none.
+
+    Raises:
+        DamagedCheckpointError: the main file or a shard is damaged.
+    """
     content, is_final = source.read_main_file()
-    saved = parse(content, source.shard_folder)
-    return replace(saved, attempt=source.attempt, is_final=is_final) if saved else None
+    if content is None:
+        return None
+    try:
+        saved = _decode(content, source.shard_folder)
+    except DamagedFileError as error:
+        raise DamagedCheckpointError(str(error)) from None
+    except _PARSE_ERRORS:
+        name = source.final if is_final else source.interim
+        path = files.display_path(files.join(source.folder, name))
+        raise DamagedCheckpointError(f"{path}: this checkpoint file is damaged") from None
+    return replace(saved, attempt=source.attempt, is_final=is_final)
 
 
 def parse(content: bytes | None, shard_folder: str) -> Checkpoint | None:

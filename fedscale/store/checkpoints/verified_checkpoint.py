@@ -13,7 +13,10 @@ from fedscale.store.parquet.listing import DamagedFileError
 
 def of_attempt(source: CheckpointFiles) -> checkpoint.Checkpoint | None:
     """Return an attempt's latest checkpoint; None if it is missing or damaged."""
-    return checkpoint.read_file(source)
+    try:
+        return checkpoint.read_file(source)
+    except checkpoint.DamagedCheckpointError:
+        return None
 
 
 def of_results(folder: files.Place, run_id: str) -> checkpoint.Checkpoint | None:
@@ -27,13 +30,14 @@ def of_results(folder: files.Place, run_id: str) -> checkpoint.Checkpoint | None
     if copy is None:
         return None
     source = CheckpointFiles(folder, run_id, copy.attempt)
-    saved = of_attempt(source)
-    if saved is None and (path := checkpoint.damaged_file_of(source)):
+    try:
+        saved = checkpoint.read_file(source)
+    except checkpoint.DamagedCheckpointError as error:
         sweep = shlex.quote(files.display_path(folder))
         raise DamagedFileError(
-            f"{path}: this checkpoint file is damaged; restore it from a backup, or run "
+            f"{error.path}: this checkpoint file is damaged; restore it from a backup, or run "
             f"`fedscale runs remove {sweep} {run_id}` and repeat the run's command"
-        )
+        ) from None
     if saved and copy.status == "completed" and saved.round != copy.steps:
         raise files.StoreError(
             f"{files.display_path(folder)}: the run {run_id} completed round {copy.steps}, but its "

@@ -350,10 +350,11 @@ class Ledger:
 
     def _look_for_checkpoint(self, run_id: str) -> None:
         after = self.outdated_attempts.get(run_id)
-        if saved := checkpoint.resumable(*self.place, run_id, after):
-            self.begun[run_id] = saved.round
-        elif path := checkpoint.damaged_file(self._folder, run_id, after):
-            self._note_damage(run_id, path)
+        try:
+            if saved := checkpoint.resumable(*self.place, run_id, after):
+                self.begun[run_id] = saved.round
+        except checkpoint.DamagedCheckpointError as error:
+            self._note_damage(run_id, error.path)
 
     def _delete(self, run_ids: set[str]) -> None:
         """Delete the checkpoints, logs and results of runs that start over."""
@@ -403,11 +404,13 @@ class Ledger:
         return ""
 
     def _why_checkpoint_is_unusable(self, run: RunConfig, shorter_id: str) -> str:
-        if saved := checkpoint.read(self._folder, shorter_id):
-            return why_custom_code_restarts(run, saved)
-        if path := checkpoint.damaged_file(self._folder, shorter_id):
-            return f"{path} is damaged"
-        return f"the checkpoint of {shorter_id} is missing"
+        try:
+            saved = checkpoint.read_intact(self._folder, shorter_id)
+        except checkpoint.DamagedCheckpointError as error:
+            return f"{error.path} is damaged"
+        if saved is None:
+            return f"the checkpoint of {shorter_id} is missing"
+        return why_custom_code_restarts(run, saved)
 
     def _shorter_runs(self, run: RunConfig, done: Collection[str]) -> dict[str, int]:
         """Find the completed runs with a checkpoint that equal `run` but have fewer rounds.
@@ -462,7 +465,14 @@ class Ledger:
 
 
 def _invalidated_in(folder: str) -> dict[str, str]:
-    return replaced_images.in_folder(folder) | invalidated.in_folder(folder)
+    if not reading.is_sweep(folder):
+        return {}
+
+    def read() -> dict[str, str]:
+        index, runs = reading.open_runs(folder)
+        return replaced_images.find(runs) | invalidated.find(folder, index, runs)
+
+    return reading.retry_read(read)
 
 
 def _run_id_with_rounds(run: RunConfig, rounds: int) -> str:

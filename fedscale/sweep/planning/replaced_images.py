@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from fedscale.data import image_hashes
 from fedscale.store.history import images
 from fedscale.store.parquet import reading
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 
 def in_folder(folder: str) -> dict[str, str]:
@@ -12,4 +17,9 @@ def in_folder(folder: str) -> dict[str, str]:
     if not reading.is_sweep(folder):
         return {}
     _, runs = reading.retry_read(lambda: reading.open_runs(folder))
+    return find(runs)
+
+
+def find(runs: pd.DataFrame) -> dict[str, str]:
+    """Like `in_folder`, given the sweep's table `runs`."""
     return images.replaced(runs, image_hashes.of_run)

@@ -132,9 +132,9 @@ def _build_config(sweep: SweepSpec, request: Request, point: Point) -> RunConfig
 def planned_points(sweep: SweepSpec, request: Request) -> list[Point]:
     """Return the baselines and, unless a search chooses them, the points of the grid."""
     baselines = sweep.reference_points()
-    points = sweep.points(request.scale) if request.search == "grid" else []
+    points: list[Point] = []
     if request.search == "grid":
-        points = fold_axis.on_all_folds(sweep, request, points)
+        points = fold_axis.on_all_folds(sweep, request, sweep.points(request.scale))
     # A custom partition may have a setting `fold` of its own, without any cross-validation.
     if (
         baselines
