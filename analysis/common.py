@@ -14,7 +14,7 @@ import numpy as np
 import pandas as pd
 
 import fedscale as fs
-from fedscale.report import dispatch, tables
+from fedscale.report import sweep_names, tables
 from fedscale.report.notes import lost_runs
 from fedscale.report.values import components, rank, replaced, scores
 from fedscale.report.values.view import SweepView
@@ -162,7 +162,7 @@ def main(
     try:
         single = store.is_sweep(root)
         for folder in (
-            [root] if single else [store.join(root, n) for n in dispatch.find_sweeps(root)]
+            [root] if single else [store.join(root, n) for n in sweep_names.find_sweeps(root)]
         ):
             runs, rounds = fs.load(folder, "runs"), fs.load(folder, where={"status": "completed"})
             print(

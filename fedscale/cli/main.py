@@ -398,9 +398,7 @@ def report(
     **layout: Sequence[str],
 ) -> None:
     """Print each sweep's table and save its figures, or write the HTML report or a paper's."""
-    from fedscale.report import dispatch
     from fedscale.report.figures import legends
-    from fedscale.report.html import html_report
     from fedscale.report.options import checked_options
     from fedscale.report.page import PAGES
 
@@ -415,7 +413,7 @@ def report(
         return
 
     if label or color:  # They are saved in each sweep's folder, where the report reads them.
-        for sweep in dispatch.find_sweeps(results, name):
+        for sweep in sweep_names.find_sweeps(results, name):
             legends.update_legend(join(results, sweep), dict(label), dict(color))
 
     if html and form != "png":
@@ -425,9 +423,13 @@ def report(
         )
     options = checked_options(last, target, at, objective=objective, page=PAGES[form])
     if html:
-        sweeps = dispatch.find_sweeps(results, name)
+        from fedscale.report.html import html_report
+
+        sweeps = sweep_names.find_sweeps(results, name)
         print(display_path(html_report.write(results, sweeps, options)))
     else:
+        from fedscale.report import dispatch
+
         dispatch.report_all(results, name, options)
 
 
@@ -452,11 +454,10 @@ def watch_(results: str, name: str | None, every: float, once: bool) -> None:
 @_sweep_option
 def track_(tracker: str, results: str, name: str | None) -> int:
     """Implement `fedscale track`; return a failure status if some results were not sent."""
-    from fedscale.report.dispatch import find_sweeps
     from fedscale.sweep.output import tracking
 
     results = absolute_path(results)
-    sweeps = find_sweeps(results, name)
+    sweeps = sweep_names.find_sweeps(results, name)
     tracking.check([tracker], results)
     # `fill` sends a sweep's missing results to the tracker.
     succeeded = [tracking.fill(tracker, results, sweep, click.echo) for sweep in sweeps]

@@ -1,7 +1,7 @@
-"""Lazy imports of PyTorch and networkx, so that planning a sweep loads neither.
+"""Lazy imports of PyTorch, networkx and SciPy, so that planning a sweep loads none of them.
 
 Component definitions and the orchestrator import `torch`, `F` and `nx` from here. Modules that only
-workers use import those libraries directly.
+workers use import those libraries directly. Reports import `special` from here.
 """
 
 from __future__ import annotations
@@ -54,10 +54,12 @@ if TYPE_CHECKING:
     import networkx as nx
     import torch
     import torch.nn.functional as F
+    from scipy import special
 else:
     torch = _Lazy("torch")
     F = _Lazy("torch.nn.functional")
     nx = _Lazy("networkx")
+    special = _Lazy("scipy.special")
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 

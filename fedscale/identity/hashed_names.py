@@ -91,6 +91,7 @@ HASHED_AS = {
     "report.compare.comparison.Comparison": "report._export.comparison.Comparison",
     "report.compare.comparison.compare": "report._export.comparison.compare",
     "report.effects.api.effects": "report._effects.api.effects",
+    "report.times_table.has_clock": "report.simulated_time.has_clock",
     "report.values.loading.load": "report._loading.load",
     "report.search.study.load_study": "report._search.study.load_study",
     "saved.models.export_adapter": "engine.saved_models.export_adapter",

@@ -20,18 +20,19 @@ from fedscale.report.effects.api import for_report
 from fedscale.report.effects.figure import effects_figure
 from fedscale.report.escaping import csv_text
 from fedscale.report.figures import legends
+from fedscale.report.figures.budget_curve import budget_curve
 from fedscale.report.figures.canvas import PageFigure, save
+from fedscale.report.figures.client_scores import client_figure
 from fedscale.report.figures.curves import rounds_curve, sweep_curve
 from fedscale.report.figures.titles import describe
 from fedscale.report.notes import subsets
 from fedscale.report.options import DEFAULTS, ReportOptions
 from fedscale.report.saving import save_text_table
-from fedscale.report.search import tuning
 from fedscale.report.search.study import has_several_settings, searched_in
 from fedscale.report.summary import personalization, worst_case
 from fedscale.report.summary.layout import summary_table, with_remarks
 from fedscale.report.summary.ranking import ranked
-from fedscale.report.summary.shortening import shorten
+from fedscale.report.summary.shortening import ROWS, shorten
 from fedscale.report.summary.terminal import print_comparison
 from fedscale.report.table import fitting, typesetting
 from fedscale.report.table.model import TextTable
@@ -39,13 +40,11 @@ from fedscale.report.values import scores
 from fedscale.report.values.view import SweepView
 from fedscale.store.io import files
 from fedscale.store.parquet import reading
-from fedscale.store.searches import trials
+from fedscale.store.searches import trials, tuning
 
 if TYPE_CHECKING:
     import optuna
 
-ROWS = 60
-"""Maximum number of swept configurations displayed. The CSV file has all of them."""
 PAGE = 70
 """Table width, in characters, that fits the page of a paper."""
 
@@ -122,7 +121,7 @@ def _report_scale(
     if summary.folds:
         paths += _save_folds(results, sweep, view)
     # A tuned sweep also gets a plot of its best validation score against the number of trials.
-    paths += tuning.save_budget_curve(results, sweep, options)
+    paths += _save_budget_curve(results, sweep, options)
     if not (runs["status"] == "completed").any():
         console.print("no figure: no run has completed yet")
         return paths
@@ -158,13 +157,26 @@ def _report_scale(
         paths += draw_figure(results, name, draw, options)
     # Runs whose clients have their own test samples get a figure of the clients' scores.
     if len(personalization.with_local_test(rounds)):
-        draw = partial(personalization.client_figure, folder, rounds, view.keys, runs, options)
+        draw = partial(client_figure, folder, rounds, view.keys, runs, options)
         paths += draw_figure(results, f"{sweep}_clients", draw, options)
     if over_rounds and _has_learning_curves(rounds):
         steps.announce("drawing the learning curves", len(runs))
         learning_curves = rounds_curve(rounds, view.keys, runs=runs, options=options)
         paths += save_figure(results, f"{sweep}_rounds", learning_curves, options)
     return paths
+
+
+def _save_budget_curve(results: files.Place, sweep: str, options: ReportOptions) -> list[str]:
+    """Save the plot of best validation score against tuning trials; return the file paths.
+
+    It goes to `figures/<sweep>_tuning`. For a sweep without tuning, return [].
+    """
+    if selections := tuning.read(files.join(results, sweep)):
+        runs = scales.load(files.join(results, sweep), options, "runs")
+        baseline_names = {*runs["label"]}  # Only a sweep's baselines have a label.
+        figure = budget_curve(selections, baseline_names, subsets.title(runs), options.page)
+        return save_figure(results, f"{sweep}_tuning", figure, options)
+    return []
 
 
 def _save_folds(results: files.Place, sweep: str, view: SweepView) -> list[str]:

@@ -13,8 +13,9 @@ from fedscale.report import scales, steps
 from fedscale.report.declared import declared_report
 from fedscale.report.figures import canvas, legends
 from fedscale.report.options import DEFAULTS, ReportOptions
-from fedscale.report.simulated_time import has_clock, time_report
-from fedscale.report.sweep_names import recorded_sweeps, with_valid_runs
+from fedscale.report.simulated_time import time_report
+from fedscale.report.sweep_names import find_sweeps
+from fedscale.report.times_table import has_clock
 from fedscale.report.values import objective
 from fedscale.report.written import print_paths
 from fedscale.store.parquet import store
@@ -63,14 +64,6 @@ def report_of(
 def _timed(results: str, sweep: str, options: ReportOptions) -> list[str]:
     runs = scales.load(store.join(results, sweep), options, "runs")
     return time_report(results, sweep, options) if has_clock(runs) else []
-
-
-def find_sweeps(results: str, sweep: str | None = None) -> list[str]:
-    """Return all sweep names under `results`, or only `sweep`. Raise StoreError if none matches.
-
-    A sweep whose runs are all invalidated is skipped with a note, unless no other is left.
-    """
-    return with_valid_runs(results, recorded_sweeps(results, sweep), tell=print)
 
 
 def report_all(

@@ -46,7 +46,7 @@ from fedscale.report.tables import (
     run_names,
     shown_keys,
 )
-from fedscale.report.times_table import RESULT_COLUMNS, keys_of, times_table
+from fedscale.report.times_table import RESULT_COLUMNS, has_clock, keys_of, times_table
 from fedscale.report.values import components, cross_validation, rank, scores
 from fedscale.report.values.varying import varies_within
 from fedscale.report.values.view import SweepView
@@ -92,14 +92,6 @@ def time_report(results: files.Place, sweep: str, options: ReportOptions) -> lis
     draw = partial(activity_figure, folder, _timeline_runs(rounds, options), options.page)
     paths += draw_figure(results, f"{sweep}_activity", draw, options)
     return paths
-
-
-def has_clock(runs: pd.DataFrame) -> bool:
-    """Return whether any completed run recorded simulated wall-clock time for its rounds."""
-    if "devices.name" not in runs:
-        return False
-    is_timed = runs["devices.name"].notna() & runs["rounds"].gt(0)
-    return bool((is_timed & runs["status"].eq("completed")).any())
 
 
 def time_to_target(

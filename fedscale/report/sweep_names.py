@@ -49,6 +49,14 @@ def with_valid_runs(results: str, names: list[str], tell: Callable[[str], None])
     return [name for name in names if not notes[name]]
 
 
+def find_sweeps(results: str, sweep: str | None = None) -> list[str]:
+    """Return all sweep names under `results`, or only `sweep`. Raise StoreError if none matches.
+
+    A sweep whose runs are all invalidated is skipped with a note, unless no other is left.
+    """
+    return with_valid_runs(results, recorded_sweeps(results, sweep), tell=print)
+
+
 def watched_sweeps(results: str, name: str | None) -> list[str]:
     """Return the sweeps to show, including those that have not stored a run yet."""
     started = activity.sweeps_without_runs(results)

@@ -23,6 +23,14 @@ _CAPTION = (
 )
 
 
+def has_clock(runs: pd.DataFrame) -> bool:
+    """Return whether any completed run recorded simulated wall-clock time for its rounds."""
+    if "devices.name" not in runs:
+        return False
+    is_timed = runs["devices.name"].notna() & runs["rounds"].gt(0)
+    return bool((is_timed & runs["status"].eq("completed")).any())
+
+
 def keys_of(times: pd.DataFrame) -> list[str]:
     """Return the columns that identify a configuration in the result of `time_to_target`."""
     return [name for name in times.columns if name not in RESULT_COLUMNS]

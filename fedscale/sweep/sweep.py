@@ -422,10 +422,10 @@ class Sweep:
         """
         from fedscale.report.effects.figure import effects_figure
         from fedscale.report.figures import legends
+        from fedscale.report.figures.budget_curve import budget_curve
         from fedscale.report.figures.curves import rounds_curve, sweep_curve
         from fedscale.report.figures.titles import describe
         from fedscale.report.options import DEFAULTS
-        from fedscale.report.search import tuning
         from fedscale.report.search.figure import search_figure
         from fedscale.report.search.pareto.figure import pareto_figure
         from fedscale.report.search.pareto.front import trade_off
@@ -451,7 +451,7 @@ class Sweep:
         # Inside this block, the plotting functions use the sweep's labels and colours.
         with legends.use_legend(self._plan.folder, runs):
             if key == "trials" and self.tune:
-                return tuning.budget_curve(read_selections(self._plan.folder))
+                return budget_curve(read_selections(self._plan.folder))
             if key == "trials" and study:
                 return search_figure(study, rounds, runs)
             if key == "effects":

@@ -21,6 +21,7 @@ from fedscale.papers.report.results import Results
 from fedscale.report import build, tables
 from fedscale.report.compare import appendix
 from fedscale.report.figures import curves, legends
+from fedscale.report.figures.budget_curve import budget_curve
 from fedscale.report.notes import evidence
 from fedscale.report.options import DEFAULTS, checked_options
 from fedscale.report.search import tuning
@@ -183,7 +184,7 @@ def test_a_method_has_one_name_position_and_colour_in_all_figures(tmp_path):
     with legends.use_legend(tmp_path / "s", runs):
         assert entries(curves.rounds_curve(rounds)) == expected
         assert entries(curves.sweep_curve(rounds, "method")) == expected
-        assert entries(tuning.budget_curve(searches)) == expected[1:]
+        assert entries(budget_curve(searches)) == expected[1:]
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ import pytest
 
 import fedscale as fs
 from fedscale.report import build
-from fedscale.report.summary import personalization
+from fedscale.report.figures.client_scores import client_figure
 from fedscale.report.sweep_figures import tradeoffs
 from tests.support.summaries import summary_of
 
@@ -76,6 +76,6 @@ def test_the_report_shows_the_columns_and_draws_the_clients(results, capsys):
 @pytest.mark.slow
 def test_without_local_only_the_figure_shows_the_worst_tenth(results):
     folder = results[0] / "runs"
-    figure = personalization.client_figure(folder, fs.load(folder, where={"method": "fedavg"}), [])
+    figure = client_figure(folder, fs.load(folder, where={"method": "fedavg"}), [])
     assert "worst tenth" in figure.axes[1].get_ylabel()
     assert len(figure.axes[0].lines) == 2

@@ -22,6 +22,7 @@ from fedscale.report.figures.axes import set_x_scale
 from fedscale.report.html import html_report
 from fedscale.report.options import ReportOptions, checked_options
 from fedscale.report.page import PAGES, SCREEN
+from fedscale.report.summary import shortening
 from fedscale.report.summary.numbers import number_text
 from fedscale.report.values import scores
 from fedscale.store.history import preferred
@@ -834,12 +835,12 @@ def test_large_search_uses_a_scatter_plot_and_best_rows(tmp_path, capsys):
     assert len(curves.rounds_curve(rounds).axes[0].lines) == curves.MAX_LINES // 2
     build.report(str(tmp_path), "s")
     output = capsys.readouterr().out
-    assert output.count("│ D-FROST") == build.ROWS and "the best 60 of 70 rows" in output
+    assert output.count("│ D-FROST") == shortening.ROWS and "the best 60 of 70 rows" in output
     assert len(pd.read_csv(tmp_path / "figures" / "s.csv")) == 70
     records.write(tmp_path, "s", records.config(method="dpsgd_pt"), label="mean", accuracy=0.1)
     build.report(str(tmp_path), "s")
     output = capsys.readouterr().out
-    assert output.count("│ D-FROST") == build.ROWS and "│ mean" in output
+    assert output.count("│ D-FROST") == shortening.ROWS and "│ mean" in output
     assert "paired, from mean" in " ".join(output.split())
 
 

@@ -25,6 +25,7 @@ from analysis.sensitivity import sensitivity
 from fedscale.report import build, dispatch
 from fedscale.report.figures import curves, legends
 from fedscale.report.html import html_report
+from fedscale.report.summary import shortening
 from tests.support import expected_tables, planted_sweeps, shown_tables
 from tests.support.planted_sweeps import COMPONENT, LABEL, METHODS, NAME, RATE, UNSWEPT_ALPHA
 
@@ -37,7 +38,7 @@ TITLES = {
     "topk": "top-k",
 }
 NUM_EXAMPLES = int(os.environ.get("FEDSCALE_TEST_EXAMPLES", "12"))
-RATES = tuple(number / 100 for number in range(1, build.ROWS + 5))
+RATES = tuple(number / 100 for number in range(1, shortening.ROWS + 5))
 LARGE = planted_sweeps.Design("grid", ("fedavg",), {RATE: RATES}, None, 2, num_lost=5, seed=1000)
 """It has more rows than the tables and the learning curves show."""
 PLAIN = planted_sweeps.Design("grid", METHODS, {}, {"method": "fedavg"}, 3, num_lost=0, seed=1001)
@@ -182,7 +183,7 @@ def test_the_terminal_ranks_rows_with_lost_runs_last(sweep):
     order = printed_order(sweep)
     if expected.reference:
         assert order.pop() is expected.reference
-    best = expected.best(build.ROWS)
+    best = expected.best(shortening.ROWS)
     assert sorted(row.rank for row in order) == [row.rank for row in best]
     assert len({*order}) == len(order)
     for group in expected.rankings:

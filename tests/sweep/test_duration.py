@@ -229,6 +229,7 @@ def test_runs_that_differ_only_in_learning_rates_are_timed_once(monkeypatch):
         timed.append(run.local.batch_size)
         return 1.0, run.local.batch_size
 
+    monkeypatch.setattr(duration, "BUDGET", 60.0)
     monkeypatch.setattr(duration, "_time_run", time_run)
     examples = {
         f"{size} {rate}": fs.preset("fedavg", **{"local.batch_size": size, "local.lr": rate})

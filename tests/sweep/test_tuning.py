@@ -13,8 +13,8 @@ import fedscale as fs
 from fedscale.cli.main import cli
 from fedscale.config.methods import METHODS
 from fedscale.regimes.asynchronous import FedAsync, FedBuff
+from fedscale.report.figures.budget_curve import budget_curve
 from fedscale.report.options import checked_options
-from fedscale.report.search.tuning import budget_curve
 from fedscale.report.tables import sweep_summary
 from fedscale.store.history import preferred
 from fedscale.store.parquet import reading

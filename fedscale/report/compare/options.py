@@ -69,7 +69,7 @@ def save_legend(
     results: str, sweeps: str, labels: Mapping[str, str], colors: Mapping[str, str]
 ) -> None:
     """Store labels and colours with the named sweeps, or with all, if every formula is valid."""
-    from fedscale.report import dispatch
+    from fedscale.report import sweep_names
     from fedscale.report.figures import legends
     from fedscale.report.table import markup
 
@@ -78,9 +78,9 @@ def save_legend(
         markup.label(text)
     asked = [name.strip() for name in sweeps.split(",") if name.strip()]
     if asked:
-        found = [name for sweep in asked for name in dispatch.find_sweeps(results, sweep)]
+        found = [name for sweep in asked for name in sweep_names.find_sweeps(results, sweep)]
     else:
-        found = dispatch.find_sweeps(results)
+        found = sweep_names.find_sweeps(results)
     if labels or colors:
         for name in found:
             legends.update_legend(join(results, name), labels, colors)

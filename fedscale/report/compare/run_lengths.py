@@ -7,7 +7,6 @@ from collections.abc import Sequence
 
 from fedscale.report.compare.run import Run
 from fedscale.report.notes.experiment import counted
-from fedscale.report.values.rank import ENDED
 
 KEY = "rounds"
 
@@ -27,7 +26,7 @@ def with_one_length(runs: Sequence[Run], keys: Sequence[str]) -> tuple[list[Run]
     common = ambiguous.intersection(*(lengths[cell] for cell in affected))
     if not common:
         return [*runs], []
-    ended = {run.id: run for cell in affected for run in cells[cell] if run.row["status"] in ENDED}
+    ended = {run.id: run for cell in affected for run in cells[cell] if not run.is_unfinished}
     counts = Counter(run.settings[KEY] for run in ended.values())
     chosen = max(common, key=lambda length: (counts[length], length))
     others = ambiguous - {chosen}

@@ -18,7 +18,6 @@ from contextvars import ContextVar
 from typing import Any, NamedTuple
 
 import pandas as pd
-from matplotlib.colors import is_color_like
 
 from fedscale.config import ConfigError
 from fedscale.core.containers.context import set_temporarily
@@ -156,6 +155,8 @@ def combined(places: Iterable[files.Place], runs: pd.DataFrame, shown: pd.DataFr
 
 def check(colors: Mapping[str, str]) -> None:
     """Raise ConfigError for an invalid colour. An empty string, which resets a colour, is valid."""
+    from matplotlib.colors import is_color_like  # Tables need no Matplotlib.
+
     for line_name, value in colors.items():
         if value and not is_color_like(value):
             raise ConfigError(

@@ -8,31 +8,30 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from fedscale.report import build
 from fedscale.report.notes import subsets
 from fedscale.report.notes.evidence import Evidence
 from fedscale.report.options import ReportOptions
-from fedscale.report.simulated_time import annotated_table, has_clock
 from fedscale.report.summary import worst_case
 from fedscale.report.summary.layout import summary_table
 from fedscale.report.summary.model import SweepSummary
 from fedscale.report.summary.ranking import ranked
-from fedscale.report.summary.shortening import shorten
+from fedscale.report.summary.shortening import ROWS, shorten
 from fedscale.report.table import markup
 from fedscale.report.table.typesetting import for_page
+from fedscale.report.times_table import has_clock
 
 PageTable = dict[str, object]
 
 
 def comparison_table(summary: SweepSummary, name: str, notes: Sequence[str] = ()) -> PageTable:
     """Return the terminal's table, which has only the best rows of a large sweep."""
-    shortened, title_suffix = shorten(summary, name, build.ROWS)
+    shortened, title_suffix = shorten(summary, name, ROWS)
     return _of_summary(ranked(shortened), f"Comparison{title_suffix}", notes)
 
 
 def whole_comparison_table(summary: SweepSummary, notes: Sequence[str]) -> PageTable | None:
     """Return the table with all rows, if `comparison_table` lacks some."""
-    if len(summary.rows) <= build.ROWS:
+    if len(summary.rows) <= ROWS:
         return None
     return _of_summary(ranked(summary), "Comparison", notes)
 
@@ -47,6 +46,8 @@ def time_table(evidence: Evidence, options: ReportOptions) -> PageTable | None:
     """Return the table of times to reach target scores, if a run simulated device speeds."""
     if not has_clock(evidence.runs):
         return None
+    from fedscale.report.simulated_time import annotated_table  # It imports Matplotlib.
+
     return for_page(subsets.stated_in(annotated_table(evidence, options), evidence.runs))
 
 

@@ -132,8 +132,8 @@ def sweep_data(place: files.Place, name: str, options: ReportOptions = DEFAULTS)
     run_entries = runs_data(view, tables, measured, sites, score.name, varying_settings)
     reference_places = places_data(view)
     commands = commands_data(place, tables.runs)
-    runs_by_split = _by_split(tables.runs)
-    splits = {run_id: split for split, runs in runs_by_split.items() for run_id in runs["run_id"]}
+    split_names = pd.Series(scores.split_names(tables.runs), index=tables.runs.index)
+    splits = dict(zip(tables.runs["run_id"], split_names, strict=True))
     for entry in run_entries:
         run_id = entry["id"]
         entry.update(reference_places.get(run_id, {}), **commands[run_id], split=splits[run_id])
@@ -167,7 +167,7 @@ def sweep_data(place: files.Place, name: str, options: ReportOptions = DEFAULTS)
         "measures": metric_names,
         "titles": titles,
         "titles_by_split": {
-            split: titles | _score_titles(runs) for split, runs in runs_by_split.items()
+            split: titles | _score_titles(runs) for split, runs in tables.runs.groupby(split_names)
         },
         "common": common_settings,
         "folds": bool(summary.folds),
@@ -175,13 +175,6 @@ def sweep_data(place: files.Place, name: str, options: ReportOptions = DEFAULTS)
         "rows": rows_data(view, tables.runs, measured),
         "lost": lost_data(view, tables.runs),
     }
-
-
-def _by_split(runs: pd.DataFrame) -> dict[str, pd.DataFrame]:
-    """Divide the runs by the name of the split on which they were evaluated."""
-    has_split = runs.reindex(columns=["data.validation", "data.local_test"]).fillna(0).astype(bool)
-    groups = runs.groupby([has_split[key] for key in has_split])
-    return {scores.split_name(own): own for _, own in groups}
 
 
 def _value_order(view: SweepView) -> dict[str, list[Any]]:

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
-from scipy.special import stdtrit
 
+from fedscale.core.lazy import special
 from fedscale.report.values import finals, scores
 from fedscale.report.values.objective import Objective
 
@@ -115,7 +115,9 @@ def _has_significant_slope(
     if num_seeds > 1:
         slope_variance = max(slope_variance, slopes.var(ddof=1))
     standard_error = np.sqrt(slope_variance / num_seeds)
-    critical_value = stdtrit(degrees_of_freedom, 1 - FALSE_ALARMS)  # a quantile of Student's t
+    critical_value = special.stdtrit(
+        degrees_of_freedom, 1 - FALSE_ALARMS
+    )  # a quantile of Student's t
     return bool(slope > critical_value * standard_error)
 
 

@@ -11,8 +11,8 @@ import numpy as np
 import pandas as pd
 from optuna.distributions import CategoricalDistribution
 from optuna.trial import FrozenTrial
-from scipy.special import fdtrc
 
+from fedscale.core.lazy import special
 from fedscale.report.values.differences import MIN_SEEDS, ROUNDING_ERROR
 
 _MIN_FREEDOM = 3
@@ -62,7 +62,7 @@ def _repeated_measures(scores: np.ndarray) -> float:
     freedom = num_trials - 1.0
     if (slack := num_seeds - 1 - effective_rank) > ROUNDING_ERROR:
         freedom = min(freedom, (num_seeds * effective_rank - 2) / slack)
-    return float(fdtrc(freedom, freedom * (num_seeds - 1), ratio))
+    return float(special.fdtrc(freedom, freedom * (num_seeds - 1), ratio))
 
 
 def _trend(trials: Sequence[FrozenTrial], outcomes: np.ndarray) -> float:
@@ -87,4 +87,4 @@ def _regression(design: np.ndarray, values: np.ndarray) -> float:
         return 1.0
     explained = np.square(fitted - values.mean()).sum() / (rank - 1)
     residual = np.square(values - fitted).sum() / freedom
-    return float(fdtrc(rank - 1, freedom, explained / max(residual, ROUNDING_ERROR)))
+    return float(special.fdtrc(rank - 1, freedom, explained / max(residual, ROUNDING_ERROR)))

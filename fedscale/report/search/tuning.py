@@ -1,11 +1,10 @@
-"""Tables and figures for `--tune`: the selected hyperparameters and their validation scores.
+"""Tables for `--tune`: the selected hyperparameters and their validation scores.
 
 `--tune` searches hyperparameters on validation data, and then tests the best configuration, the
 winner, on other seeds. A `Selection` is the result of one such search. In this file, `tuning` is
 the module `fedscale.store.searches.tuning`, whose function `read` loads a sweep's selections.
 
-`as_grid` prepares the results of a tuned sweep for reports, `comparison_table` summarizes them, and
-`save_budget_curve` draws the progress of the searches.
+`as_grid` prepares the results of a tuned sweep for reports, and `full_summary` summarizes them.
 
 `rounds` and `runs` are the tables from `fedscale.load`, with one row per round and per run, and
 `records` is either of them. Their dotted columns, such as `local.lr`, hold the run's settings.
@@ -24,9 +23,7 @@ from fedscale.core import rounding
 from fedscale.core.folds import FOLD, fold_of
 from fedscale.core.keys import fill_added_settings
 from fedscale.core.nested import leaves
-from fedscale.report import scales, tables
-from fedscale.report.figures.budget_curve import budget_curve
-from fedscale.report.figures.canvas import save
+from fedscale.report import tables
 from fedscale.report.figures.titles import TUNED_KEYS
 from fedscale.report.notes import subsets
 from fedscale.report.notes.evidence import Evidence
@@ -288,16 +285,3 @@ def flat_settings(config_json: str) -> dict[str, Any]:
     # A stored configuration may lack the settings that run IDs omit at their default.
     nested = fill_added_settings(json.loads(config_json))
     return dict(leaves(nested))
-
-
-def save_budget_curve(results: files.Place, sweep: str, options: ReportOptions) -> list[str]:
-    """Save the plot of best validation score against tuning trials; return the file paths.
-
-    It goes to `figures/<sweep>_tuning`. For a sweep without tuning, return [].
-    """
-    if selections := tuning.read(files.join(results, sweep)):
-        runs = scales.load(files.join(results, sweep), options, "runs")
-        baseline_names = {*runs["label"]}  # Only a sweep's baselines have a label.
-        figure = budget_curve(selections, baseline_names, subsets.title(runs), options.page)
-        return save(figure, files.join(scales.figures_folder(results, options), f"{sweep}_tuning"))
-    return []

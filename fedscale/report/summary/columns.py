@@ -152,14 +152,16 @@ def _score_columns(summary: SweepSummary, prefix: str) -> list[Column]:
     """Return the tasks' scores and the objective, with the best mean in bold."""
     objective = summary.objective
     rows = summary.rows.to_dict("records")
-    is_best = _is_best(summary)
     shown_scores = [*summary.task_scores, objective.measure] if objective else summary.task_scores
+    texts_by_score = {score: _score_texts(summary, score) for score in shown_scores}
+    ranked = [ranked_measure(summary, row) for row in rows]
+    is_best = _is_best(summary, [texts_by_score[score][row] for row, score in enumerate(ranked)])
     shown = []
     for score in shown_scores:
         cells = []
-        texts = _score_texts(summary, score)
-        for row, text, row_is_best in zip(rows, texts, is_best, strict=True):
-            cells.append(Cell(text, row_is_best and score == ranked_measure(summary, row)))
+        texts = texts_by_score[score]
+        for ranked_score, text, row_is_best in zip(ranked, texts, is_best, strict=True):
+            cells.append(Cell(text, row_is_best and score == ranked_score))
         shown.append(Column(prefix + scores.title(score), cells))
     return shown
 
@@ -170,11 +172,11 @@ def _score_texts(summary: SweepSummary, score: Measure) -> list[str]:
     return [score_text(row, score.name, score) for row in summary.rows.to_dict("records")]
 
 
-def _is_best(summary: SweepSummary) -> list[bool]:
+def _is_best(summary: SweepSummary, ranked_texts: Sequence[str]) -> list[bool]:
     """Return whether each row has the best printed mean among those of its task and dataset."""
     table = summary.rows.reset_index(drop=True)
     sign = summary.objective.sign if summary.objective else 1
-    means = sign * pd.Series(_printed_means(summary), dtype=float)
+    means = sign * pd.Series([*map(_printed_mean, ranked_texts)], dtype=float)
     tasks = [table[name].notna() for name in summary.scores]
     dataset_keys = ("data.name", "data.test_client", FOLDS, FOLD)
     datasets = [table[key] for key in summary.swept_keys if key in dataset_keys]
@@ -188,12 +190,10 @@ def _is_best(summary: SweepSummary) -> list[bool]:
     return is_best.tolist()
 
 
-def _printed_means(summary: SweepSummary) -> list[float]:
-    """Return the means by which the rows are ranked, rounded as they are in their cells."""
-    ranked = [ranked_measure(summary, row) for row in summary.rows.to_dict("records")]
-    columns = {measure: _score_texts(summary, measure) for measure in {*ranked}}
-    texts = [columns[measure][row].partition(" ")[0] for row, measure in enumerate(ranked)]
-    return [math.nan if text == "–" else float(text) for text in texts]
+def _printed_mean(cell: str) -> float:
+    """Return the rounded mean with which a cell's text begins."""
+    mean = cell.partition(" ")[0]
+    return math.nan if mean == "–" else float(mean)
 
 
 def ranked_measure(summary: SweepSummary, row: Mapping[Any, Any]) -> Measure:

@@ -7,6 +7,9 @@ from dataclasses import replace
 from fedscale.report.summary.model import SweepSummary
 from fedscale.report.summary.ranking import best_first
 
+ROWS = 60
+"""Maximum number of swept configurations displayed. The CSV file has all of them."""
+
 
 def shorten(summary: SweepSummary, sweep: str, limit: int) -> tuple[SweepSummary, str]:
     """Return the best `limit` rows and the references, and a title suffix that says so."""

@@ -9,8 +9,6 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 
-from matplotlib.mathtext import MathTextParser
-
 from fedscale.config import ConfigError
 from fedscale.report.escaping import latex_text, plot_text
 from fedscale.report.figures.legends import MATH_MARKER
@@ -47,6 +45,8 @@ def label(text: str) -> str:
 
 def _is_formula(text: str) -> bool:
     """Accept the commands that matplotlib draws, none of which defines macros or reads files."""
+    from matplotlib.mathtext import MathTextParser  # Other labels need no Matplotlib.
+
     if not text.strip() or not text.isascii():
         return False
     # Matplotlib draws these, but LaTeX reads a comment, parameter, tab, character code or new line.

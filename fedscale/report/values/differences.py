@@ -17,8 +17,8 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
-from scipy.special import stdtrit
 
+from fedscale.core.lazy import special
 from fedscale.report.values import problems, rank
 from fedscale.store.experiments import defines_experiment
 
@@ -223,7 +223,7 @@ def critical_value(seeds: Any, count: float) -> Any:
     """
     # `stdtrit(degrees of freedom, p)` is the quantile function of Student's t distribution. The
     # error rate is divided among the intervals, and between the two tails of each.
-    return stdtrit(seeds - 1, 1 - ERROR / 2 / max(count, 1))
+    return special.stdtrit(seeds - 1, 1 - ERROR / 2 / max(count, 1))
 
 
 def half_width(paired_differences: pd.Series | np.ndarray, count: float) -> float:

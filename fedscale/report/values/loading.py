@@ -73,8 +73,7 @@ def load(
         >>> fs.load("results/runs", "final")["round"].tolist()
         [2]
     """
-    from fedscale.report.search.tuning import with_one_spelling
-    from fedscale.report.values import final_table, short_view, stored_baselines  # pandas is slow.
+    from fedscale.report.values import final_table, stored_baselines  # pandas is slow.
 
     filters = dict(where or {})
     mentions_references = not filters.keys().isdisjoint(["label", final_table.REFERENCE])
@@ -106,9 +105,13 @@ def load(
         rows, notes = _read_several(path_or_uri, read)
     else:
         rows, notes = read(cast("Place", path_or_uri))
-    if is_final and not replaced:
-        rows = with_one_spelling(rows).reset_index(drop=True)
     if short or is_final:
+        # These modules import the definitions of all components, which takes longer than reading.
+        from fedscale.report.search.tuning import with_one_spelling
+        from fedscale.report.values import short_view
+
+        if is_final and not replaced:
+            rows = with_one_spelling(rows).reset_index(drop=True)
         places = path_or_uri if isinstance(path_or_uri, list | tuple) else [path_or_uri]
         rows = short_view.arranged(rows, cast("Sequence[Place]", places), filters, short)
     if {*wanted_kinds} != {False, True}:

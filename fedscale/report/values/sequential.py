@@ -22,8 +22,8 @@ from typing import Literal
 
 import numpy as np
 import pandas as pd
-from scipy.special import stdtrit
 
+from fedscale.core.lazy import special
 from fedscale.report.values import cross_validation
 from fedscale.report.values.differences import (
     ERROR,
@@ -108,7 +108,7 @@ def half_width(deviation: float, seeds: int, count: float = 1) -> float:
     extrapolation = slope * min(0, log_error - log_errors[0])
     level = math.exp(interpolated + extrapolation)
     # `stdtrit` is the quantile function of Student's t distribution.
-    return float(stdtrit(seeds - 1, 1 - level / 2)) * deviation / math.sqrt(seeds)
+    return float(special.stdtrit(seeds - 1, 1 - level / 2)) * deviation / math.sqrt(seeds)
 
 
 def judge(
