@@ -20,7 +20,7 @@ from torch import Tensor
 
 from fedscale.core.part import overrides_hook
 from fedscale.core.payload import BUFFERS, Outputs, Payload
-from fedscale.local import custom_loss
+from fedscale.local import custom_loss, lean_optimizers
 from fedscale.local.batch_loading import BatchLoader
 from fedscale.local.batched import select_clients
 from fedscale.local.batching import BatchSchedule
@@ -251,13 +251,13 @@ class _Client:
         if type(rule) is SGD:
             return self._torch_sgd(rule)
         if type(rule) is Adam:
-            return self._torch_adam(torch.optim.Adam, rule)
+            return self._torch_adam(lean_optimizers.Adam, rule)
         if type(rule) is AdamW:
-            return self._torch_adam(torch.optim.AdamW, rule)
+            return self._torch_adam(lean_optimizers.AdamW, rule)
         return None
 
     def _torch_sgd(self, rule: SGD) -> torch.optim.Optimizer:
-        optimizer = torch.optim.SGD(
+        optimizer = lean_optimizers.SGD(
             parameter_groups(self.parameters, self.training.rates),
             momentum=rule.momentum,
             weight_decay=rule.weight_decay,
@@ -332,7 +332,7 @@ class _Client:
             compute_gradients()
             self.module.load(after_first_pass, row=0)
         if limit := self.update_rule.max_grad_norm:
-            torch.nn.utils.clip_grad_norm_(self.parameters.values(), limit)
+            lean_optimizers.clip_gradients([*self.parameters.values()], limit)
         self.batch = x, y, seed
         self.loss = mean_loss
         return mean_loss

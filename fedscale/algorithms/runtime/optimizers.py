@@ -16,11 +16,11 @@ from typing import Any, cast
 import torch
 from torch import Tensor, nn
 
-from fedscale.algorithms.runtime import lean_optimizers
 from fedscale.core.containers.mappings import without
 from fedscale.core.part import Clients
 from fedscale.core.payload import Payload
 from fedscale.core.torch_internals import add_to_all, scale_all, sums
+from fedscale.local import lean_optimizers
 from fedscale.local.optimizers import SGD, Adam, AdamW, Optimizer
 from fedscale.local.plain import batched_gradients, batched_parameters
 from fedscale.local.torch_optimizers import TorchOptimizer

@@ -13,7 +13,7 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
-from fedscale.algorithms.runtime import lean_optimizers
+from fedscale.local import lean_optimizers
 
 OPTIMIZERS = [
     ("SGD", {}),
@@ -107,7 +107,7 @@ def test_clipping_equals_that_of_pytorch(dtype, relative_limit, has_nan):
 def test_training_does_not_import_the_compiler():
     program = """
 import sys, torch
-from fedscale.algorithms.runtime.lean_optimizers import SGD, Adam, AdamW
+from fedscale.local.lean_optimizers import SGD, Adam, AdamW
 weight = torch.ones(1, requires_grad=True)
 for optimizer_class in SGD, Adam, AdamW:
     optimizer = optimizer_class([weight])

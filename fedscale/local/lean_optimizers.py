@@ -29,7 +29,7 @@ class LeanOptimizer(torch.optim.Optimizer):
     _unwrapped_step: ClassVar[Callable[..., Any]]
 
     def __init_subclass__(cls) -> None:
-        original = super()
+        original: Any = super()
         cls._unwrapped_step = inspect.unwrap(original.step)
         for name in _UNWRAPPED_METHODS:
             setattr(cls, name, inspect.unwrap(getattr(original, name)))
