@@ -1,4 +1,4 @@
-"""Train with `torch.compile`, one client at a time.
+"""Train on a GPU with `torch.compile`, one client at a time.
 
 PyTorch caches compiled code by the model's structure and the batch shape, so a worker reuses it for
 other seeds, learning rates and optimizers. Smaller last batches run without compilation.
@@ -31,6 +31,8 @@ from fedscale.models.inspection.probing import ModelProbe, first_sentence
 
 log = logging.getLogger(__name__)
 
+DEVICES = ("cuda",)
+"""The types of device on which models are compiled. A CPU's uncompiled kernels are faster."""
 MAX_VARIANTS = 128
 """The number of combinations of model and batch size that one worker compiles."""
 
@@ -151,20 +153,13 @@ class CompiledPasses(DirectPasses):
 
         If nothing else rules them out, the model is compiled to find out whether that succeeds.
         """
-        if self._is_linear_on_cpu():
-            return "a model of linear layers trains faster on a CPU without it"
+        if self.learner.device.type not in DEVICES:
+            return "it trains faster on a CPU without it"
         if self._uses_lora_or_cached_features():
             # `network.train` is the value of the setting `backbone.train`, here "lora" or "head".
             return f"backbone.train={self.network.train} does not support it"
         log.warning("compile=true: preparing the compiled model; the first time can take minutes")
         return self._trial_step_error()
-
-    def _is_linear_on_cpu(self) -> bool:
-        """Return whether the learner has chosen its fast code for linear layers on a CPU."""
-        # `learner._direct` is the `DirectPasses` object that trains without compilation, or None if
-        # the learner uses vmap. Only for linear layers does it run many clients in one pass.
-        uncompiled = self.learner._direct
-        return bool(uncompiled and uncompiled.together)
 
     def _uses_lora_or_cached_features(self) -> bool:
         """Return whether clients train LoRA adapters, or only the last layer on cached features."""

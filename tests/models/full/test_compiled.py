@@ -28,6 +28,11 @@ class Branching(nn.Sequential):
         return super().forward(x if x.sum() > 0 else -x)
 
 
+@pytest.fixture(autouse=True)
+def the_cpu_stands_in_for_a_gpu(monkeypatch):
+    monkeypatch.setattr(compiled, "DEVICES", ("cpu",))
+
+
 def use_backend(monkeypatch, backend):
     torch.compiler.reset()
     call = torch.compile(compiled._call, backend=backend, dynamic=False, fullgraph=True)
@@ -106,13 +111,20 @@ def test_the_default_compiler_gives_the_same_weights():
     assert_same_weights(compiled, fs.run(configure(network)))
 
 
+@pytest.mark.parametrize("make", [mlp, network])
+def test_a_cpu_trains_uncompiled(make, monkeypatch):
+    monkeypatch.setattr(compiled, "DEVICES", ("cuda",))
+    run = fs.run(configure(make, compile=True))
+    assert "uncompiled (it trains faster on a CPU without it)" in run.summary["warnings"]
+    assert same(run.payload, fs.run(configure(make)).payload)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "settings", "reason"),
     [
         (network, {}, "no C++ compiler"),
         (Branching, {}, "it needs the plain path: Branching.forward"),
-        (mlp, {}, "faster on a CPU without it"),
         (network, {"backbone.train": "lora"}, "backbone.train=lora"),
         (network, {"algorithm": fs.Algorithm()}, "its own training code"),
     ],
