@@ -313,24 +313,30 @@ def wrapping_backward(wrapper: Callable[..., Any]) -> Iterator[Callable[..., Any
         autograd._engine_run_backward = original
 
 
-def observing_operators(observe: Callable[..., None]) -> AbstractContextManager[Any]:
-    """Call `observe(operator, args, kwargs, result)` after each operator in the `with` block.
+def can_intercept_operators() -> bool:
+    """Return whether `intercepting_operators` works."""
+    return _find("torch.utils._python_dispatch:TorchDispatchMode") is not None
 
-    Unlike the public `TorchFunctionMode`, this also sees the operators of backward passes.
+
+def intercepting_operators(call: Callable[..., Any]) -> AbstractContextManager[Any]:
+    """Run `call(operator, args, kwargs)` in place of each operator in the `with` block.
+
+    Unlike the public `TorchFunctionMode`, this also sees the operators of backward passes. It
+    applies only to the calling thread.
     """
-    observer: AbstractContextManager[Any] = _observer_class()(observe)
-    return observer
+    interceptor: AbstractContextManager[Any] = _interceptor_class()(call)
+    return interceptor
 
 
 @cache
 @_needed_to("count floating-point operations")
-def _observer_class() -> Any:
+def _interceptor_class() -> Any:
     base: Any = pkgutil.resolve_name("torch.utils._python_dispatch:TorchDispatchMode")
 
-    class Observer(base):
-        def __init__(self, observe: Callable[..., None]) -> None:
+    class Interceptor(base):
+        def __init__(self, call: Callable[..., Any]) -> None:
             super().__init__()
-            self.observe = observe
+            self.call = call
 
         @classmethod
         def _should_skip_dynamo(cls) -> bool:
@@ -341,11 +347,9 @@ def _observer_class() -> Any:
         def __torch_dispatch__(
             self, func: Any, types: Any, args: Any = (), kwargs: Any = None
         ) -> Any:
-            result = func(*args, **kwargs or {})
-            self.observe(func, args, kwargs or {}, result)
-            return result
+            return self.call(func, args, kwargs or {})
 
-    return Observer
+    return Interceptor
 
 
 @_needed_to("count floating-point operations")

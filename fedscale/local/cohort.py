@@ -38,8 +38,9 @@ from fedscale.local.private_gradients import PrivateGradients
 from fedscale.local.sgd import learning_rates, scheduled_optimizer
 from fedscale.local.torch_optimizers import TorchOptimizer
 from fedscale.local.torch_steps import TorchSteps
+from fedscale.models.fast import operators
 from fedscale.models.group_loss import GroupLoss
-from fedscale.models.learner import Learner
+from fedscale.models.learner import Learner, faster_operators
 from fedscale.models.seeding import preserve_generators
 
 GradientCorrection = Callable[..., Mapping[str, Tensor]]
@@ -195,7 +196,10 @@ def train(
             private_gradients=private_gradients,
             torch_steps=torch_steps,
         )
-    with preserve_generators(learner.device) if torch_steps else nullcontext():
+    with (
+        preserve_generators(learner.device) if torch_steps else nullcontext(),
+        operators.replacing(faster_operators(learner, padded_batch_size)),
+    ):
         return _train_sorted(training, payload, start, optimizer_state, aligned or {})
 
 

@@ -17,6 +17,7 @@ from torch import Tensor
 from fedscale.core.containers.slicing import batch_slices
 from fedscale.core.payload import Outputs, Payload
 from fedscale.models.client_axis import count_clients
+from fedscale.models.fast import operators
 from fedscale.models.fast.fused_sgd import FusedSGD
 from fedscale.models.group_loss import GroupLoss
 from fedscale.models.memory import retry_with_smaller_passes
@@ -87,6 +88,10 @@ class Learner:
     def _describe_path(self) -> str:
         """Return how clients are trained and why, for `--dry-run`."""
         return "the backbone's own training code"
+
+    def _faster_operators(self, batch_size: int) -> operators.Replacements:
+        """Return the operators with which batches of this size train and are evaluated."""
+        return {}
 
     def _keeps_pixels(self, images: np.ndarray) -> bool:
         """Return whether augmentation may crop and flip the result of `self.inputs(images)`.
@@ -307,7 +312,9 @@ class Learner:
             )
 
         # If a GPU runs out of memory, the evaluation is repeated with a smaller default batch size.
-        scores, loss = retry_with_smaller_passes(evaluate_all, self.device)
+        samples_per_pass = min(len(labels), chunk or self.scored_at_once(payload, inputs))
+        with operators.replacing(self._faster_operators(samples_per_pass)):
+            scores, loss = retry_with_smaller_passes(evaluate_all, self.device)
         if target_counts is not None:
             # (summed loss / samples) / (targets / samples) is the mean loss per target.
             loss = loss / target_counts.double().mean().cpu()
@@ -318,3 +325,8 @@ class Learner:
         weights = self.task.targets_per_sample(labels)
         assert weights is not None
         return (self.task.losses(logits, labels).double() * weights).sum(1)
+
+
+def faster_operators(learner: object, batch_size: int) -> operators.Replacements:
+    """Return the operators for batches of this size. A custom learner need not be a `Learner`."""
+    return learner._faster_operators(batch_size) if isinstance(learner, Learner) else {}

@@ -31,6 +31,7 @@ from torch import Tensor
 from fedscale.core.containers.slicing import batch_slices
 from fedscale.core.payload import Payload
 from fedscale.models.client_axis import count_clients
+from fedscale.models.fast import operators
 from fedscale.models.own_losses import OwnLosses
 from fedscale.tasks.base import padding_label
 
@@ -77,12 +78,13 @@ def parallel_map(
     if thread_count == 1 or not ahead or nested or device.type != "cpu":
         yield from map(work, items)
         return
-    # The gradient mode is thread-local, so each pool thread must be given the caller's mode.
+    # These two are thread-local, so each pool thread must be given the caller's.
     grad_enabled = torch.is_grad_enabled()
+    replacements = operators.active()
     pending: deque[Future[Result]] = deque()
 
-    def with_grad_mode(item: Item) -> Result:
-        with torch.set_grad_enabled(grad_enabled):
+    def like_caller(item: Item) -> Result:
+        with torch.set_grad_enabled(grad_enabled), operators.replacing(replacements):
             return work(item)
 
     def pop_oldest_result() -> Result:
@@ -93,7 +95,7 @@ def parallel_map(
 
     try:
         for item in items:
-            pending.append(_pool(os.getpid(), thread_count).submit(with_grad_mode, item))
+            pending.append(_pool(os.getpid(), thread_count).submit(like_caller, item))
             if len(pending) > min(ahead, thread_count):
                 yield pop_oldest_result()
         while pending:

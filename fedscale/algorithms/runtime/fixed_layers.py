@@ -19,6 +19,7 @@ from fedscale.algorithms.runtime.loader import Samples
 from fedscale.core.introspection.classes import is_builtin_class
 from fedscale.core.torch_internals import call_hooks, describe_global_hooks, was_compiled_in_place
 from fedscale.local.batch_loading import load_rows
+from fedscale.models.fast.layers import has_own_forward
 
 MAX_BYTES = 2**28
 """Outputs that need more memory than this are not cached."""
@@ -76,7 +77,7 @@ def split_off_fixed_layers(
 def _is_unmodified(layer: nn.Module) -> bool:
     """Return whether a call runs only `forward`, apart from a change of the memory format."""
     hooks = call_hooks(layer)
-    if hooks is None or "forward" in vars(layer) or was_compiled_in_place(layer):
+    if hooks is None or has_own_forward(layer) or was_compiled_in_place(layer):
         return False
     # fedscale marks its own hook, which converts the memory format, with `_keeps_values`.
     return all(getattr(hook, "_keeps_values", False) for hook in hooks)

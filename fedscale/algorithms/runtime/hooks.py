@@ -45,6 +45,8 @@ from fedscale.algorithms.runtime.run_length import guarding_run_length
 from fedscale.algorithms.runtime.step_observer import StepObserver
 from fedscale.core.part import ConfigError, Part, overrides_hook
 from fedscale.core.seeds import component_stream
+from fedscale.models.fast import operators
+from fedscale.models.learner import faster_operators
 from fedscale.models.seeding import preserve_generators, seed_all_generators
 
 RETURNS: dict[str, tuple[type, str]] = {
@@ -137,7 +139,7 @@ class HookCaller:
         if previous_threads != self.config.cpus:
             torch.set_num_threads(self.config.cpus)
         try:
-            with torch.enable_grad():
+            with torch.enable_grad(), operators.replacing(self._faster_operators(hook)):
                 result = getattr(self.algorithm, hook)(party, *arguments)
         except UnsupportedFeatureError as error:
             raise self.conflict(hook, str(error)) from None
@@ -161,6 +163,12 @@ class HookCaller:
             found = "nothing" if result is None else f"a {type(result).__name__}"
             raise self.error(hook, f"the hook returned {found}; {advice}")
         return result
+
+    def _faster_operators(self, hook: str) -> operators.Replacements:
+        """Return the replacements for a hook. Only one that trains gains more than they cost."""
+        if hook != "client_update":
+            return {}
+        return faster_operators(self._models.factory.learner, self.config.local.batch_size)
 
     def call(self, hook: str, party: Party, client_id: int, *arguments: Any) -> Any:
         """Return `algorithm.<hook>(party, *arguments)`, in a session of its own if none is open.

@@ -31,6 +31,7 @@ from fedscale.core.payload import Outputs, Payload
 from fedscale.models.builtin.cnn_sizes import parameter_shapes, pooled_sides
 from fedscale.models.builtin.convnet import CNNModules
 from fedscale.models.client_axis import apply_heads
+from fedscale.models.fast import convolutions, operators
 from fedscale.models.full.plain import ConvNetPath
 from fedscale.models.learner import Learner
 from fedscale.models.memory import pass_size
@@ -101,6 +102,12 @@ class Cnn(Learner):
         if self.plain_reason:
             return f"plain module ({self.plain_reason})"
         return "fast path with grouped convolutions (the model is built in)"
+
+    def _faster_operators(self, batch_size: int) -> operators.Replacements:
+        if self.device.type != "cpu" or self.plain_reason:
+            return {}
+        # No layers are given, because a client's rounding must not depend on who shares its pass.
+        return operators.choose([], batch_size, bfloat16=self.half)
 
     @property
     def sides(self) -> tuple[int, ...]:
@@ -214,7 +221,7 @@ class Cnn(Learner):
             x = x.contiguous(memory_format=torch.channels_last)
             # Pooling first gives the same result and leaves ReLU a quarter of the work.
             if side != x.shape[2]:
-                x = F.max_pool2d(x, 2)
+                x = _max_pool(x)
             x = F.relu(x)
         features = x.to(self.dtype).unflatten(1, (num_clients, -1)).transpose(0, 1).flatten(2)
         logits = apply_heads(payload, features)
@@ -318,6 +325,11 @@ class Cnn(Learner):
 def _conv(x: Tensor, weight: Tensor, bias: Tensor, groups: int) -> Tensor:
     x = x.contiguous(memory_format=torch.channels_last)
     return F.conv2d(x, weight, bias, padding=1, groups=groups)
+
+
+def _max_pool(x: Tensor) -> Tensor:
+    pooled = convolutions.max_pool2d(x, 2)
+    return F.max_pool2d(x, 2) if pooled is None else pooled
 
 
 class _SingleClientConv(torch.autograd.Function):

@@ -55,7 +55,7 @@ class GhostClipping:
         # In bfloat16, the norms would be too imprecise to bound a sample's influence.
         if isinstance(learner, Cnn):
             return None if learner.half else cls(learner)
-        if learner.network._uses_lora_or_bfloat16:
+        if learner.network._lora_prefixes or learner.network._uses_bfloat16:
             return None
         shortcut = cls(learner)
         x = learner.examples
@@ -111,7 +111,7 @@ class GhostClipping:
         has_convolutions = any(value.ndim == 4 for value in params.values())
         with ExitStack() as modes:
             if has_convolutions and x.device.type == "cpu":
-                modes.enter_context(Kernels(weights={}, channels_last=True))
+                modes.enter_context(Kernels(weights={}))
             if dropout_seed is not None:
                 modes.enter_context(ClientDropout([dropout_seed], place=None))
             if isinstance(learner, Stacked):

@@ -13,7 +13,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from fedscale.models.fast.kernels import FEW_CHANNELS
+FEW_CHANNELS = 4
+"""With up to this many input channels, patches are copied faster from the default layout."""
 
 
 class UnknownGradientError(Exception):

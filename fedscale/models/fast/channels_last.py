@@ -5,9 +5,10 @@ from __future__ import annotations
 import sys
 from typing import Any
 
+import torch
 from torch import nn
 
-from fedscale.models.fast.kernels import to_channels_last
+from fedscale.models.fast.layouts import is_channels_last, to_layout
 
 
 def use_channels_last(module: nn.Module) -> None:
@@ -19,8 +20,9 @@ def use_channels_last(module: nn.Module) -> None:
     def convert(called: nn.Module, args: Any, kwargs: Any) -> Any:
         if _is_wrapped_by_opacus(called):  # Its per-sample gradients assume the default layout.
             return None
-        if len(args) == 1 and not kwargs and getattr(args[0], "ndim", 0) == 4:
-            return (to_channels_last(args[0]),), kwargs
+        has_images = len(args) == 1 and not kwargs and getattr(args[0], "ndim", 0) == 4
+        if has_images and not is_channels_last(args[0]):
+            return (to_layout(args[0], torch.channels_last),), kwargs
         return None
 
     # `algorithms/runtime/fixed_layers.py` skips its optimization if a module has hooks, because a

@@ -61,6 +61,8 @@ PASS_OVERHEAD = 2**23
 """The fixed cost of a pass, as the multiplications in a forward pass that costs as much."""
 MIN_COST_PER_ACTIVATION = 32
 """The multiplications assumed per activation, for models that apply a weight to many tokens."""
+MAX_ROWS_IN_FLOAT32 = 32
+"""With so few rows, a weight gradient takes longer to write in bfloat16 than to add in float32."""
 
 
 class _Pass(NamedTuple):
@@ -117,7 +119,7 @@ class DirectPasses:
         this way. `findings.only_linear` says that only `nn.Linear` layers use trained parameters.
         """
         network: Network = learner.network
-        if learner.device.type != "cpu" or network._uses_lora_or_bfloat16:
+        if learner.device.type != "cpu" or network._lora_prefixes:
             return None
         num_weights = sum(weight.numel() for weight in network._tuned_weights.values())
         # `uncut_batches` means that a batch cannot be split or padded, because its samples may
@@ -248,7 +250,7 @@ class DirectPasses:
                 ):
                     if grad is not None and name in destinations:
                         matrix = destinations[name].view(len(x), -1, x.shape[-1])
-                        matrix.baddbmm_(grad.mT, x, alpha=scales[name])
+                        _add_weight_gradient(matrix, grad, x, scales[name])
                 losses[forward_pass.clients] += forward_pass.losses.detach()
         # The entry `DRAWS` has each client's dropout seed. Adding 1 gives the next step new masks.
         if DRAWS in payload:
@@ -365,12 +367,20 @@ class DirectPasses:
         dropout_seeds: list[int],
     ) -> tuple[Tensor, list[Factors]]:
         """Run the module with `Kernels`; return its outputs and the recorded factors."""
-        kernels = Kernels(params, channels_last=not self.together)
+        kernels = Kernels(params)
         # With `place=None`, `ClientDropout` takes the batch to be the concatenation of the clients'
         # equally large batches. There are no seeds if the model has no dropout.
         with ClientDropout(dropout_seeds, place=None) if dropout_seeds else nullcontext():
             outputs = self.network.call(params, buffers, x, kernels)
         return outputs.logits, kernels.factors
+
+
+def _add_weight_gradient(total: Tensor, grad: Tensor, x: Tensor, scale: float) -> None:
+    """Add scale · gradᵀ · x to `total`. Under autocast, `grad` has the dtype bfloat16."""
+    if grad.dtype != total.dtype and x.shape[1] > MAX_ROWS_IN_FLOAT32:
+        total.add_(torch.bmm(grad.mT, x.to(grad.dtype)), alpha=scale)
+    else:
+        total.baddbmm_(grad.mT.to(total.dtype), x.to(total.dtype), alpha=scale)
 
 
 def _convolves_faster_alone(network: Network) -> bool:

@@ -19,6 +19,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from fedscale.models.fast import onednn
+from fedscale.models.fast.layouts import to_layout
 
 
 class GroupedKernels(TorchFunctionMode):
@@ -94,8 +95,9 @@ class _Convolution(_VmapRule):
             total_groups = groups * clients
         # oneDNN's channels-last kernel is faulty for some strided 1 × 1 convolutions.
         if onednn.needs_channels_first(weight, options["stride"]):
-            images = onednn.to_channels_first(images)
+            images = to_layout(images, torch.contiguous_format)
         outputs = F.conv2d(images, weight, bias, groups=total_groups, **options)
+        outputs = outputs.to(x.dtype)  # Under vmap, BatchNorm rejects the bfloat16 of autocast.
         # The result is (batch, clients, C_out, H, W), so its client axis is 1.
         return outputs.unflatten(1, (clients, -1)), 1
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import torch
 import torch.nn.functional as F
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
@@ -24,11 +23,6 @@ def needs_channels_first(weight: Tensor, stride: int | Sequence[int]) -> bool:
     _, in_channels, height, width = weight.shape
     strides = [stride] if isinstance(stride, int) else stride
     return height == width == 1 and max(strides) > 1 and in_channels < WIDEST_VECTOR
-
-
-def to_channels_first(images: Tensor) -> Tensor:
-    """Copy images to the default layout; `contiguous` would keep a single channel's strides."""
-    return images.clone(memory_format=torch.contiguous_format)
 
 
 class RejectFaultyKernel(TorchFunctionMode):

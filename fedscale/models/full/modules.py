@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from fedscale.core.torch_internals import BATCH_NORM, reset_parameters
 from fedscale.models.calling import output_layer_name, select_prediction
+from fedscale.models.fast import layers
 from fedscale.models.fast.channels_last import use_channels_last
 from fedscale.models.fast.onednn import RejectFaultyKernel
 from fedscale.models.full.copies import copy_faithfully
@@ -216,6 +217,8 @@ class StackedModules(ModuleFactory):
             use_autocast(module, learner.device)
         if self.channels_last:
             use_channels_last(module)
+        if learner._may_replace_kernels:
+            layers.accelerate(module)
         if learner._backbone.predicts_tokens:
             # A language model takes the token IDs `args[0]` of shape (batch, length), and predicts
             # each token except the first. It returns all logits of a sample in one row, which this

@@ -42,6 +42,7 @@ from fedscale.core.payload import BUFFERS, Outputs, Payload
 from fedscale.core.torch_internals import BATCH_NORM, may_have_backward_hooks
 from fedscale.models.calling import arguments_for, call_model, select_prediction, separate_inputs
 from fedscale.models.client_module import same_values
+from fedscale.models.fast.operators import LayerCall
 from fedscale.models.full.adapters import (
     Adapter,
     attach_adapters,
@@ -115,6 +116,8 @@ class Network:
     """The number of activations per sample in a forward pass."""
     _largest_layer_activations: int
     """The number of activations per sample in the largest layer."""
+    _layer_calls: list[LayerCall]
+    """The layers that run in a forward pass, with the shapes of their outputs."""
     _modifies_input: bool
     """Whether the module may modify its input in place, and must therefore get a copy."""
     foreground_only: bool
@@ -216,6 +219,10 @@ class Network:
             self.foreground_only = True
         self._activations_per_sample = trial.activations
         self._largest_layer_activations = trial.largest_layer
+        self._layer_calls = [
+            LayerCall(self.module.get_submodule(path), shape, len(x))
+            for path, shape in trial.output_shapes
+        ]
         return trial
 
     def _find_classifiers(self, x: Tensor, class_layers: Sequence[str]) -> None:
@@ -381,11 +388,6 @@ class Network:
         """The module's parameters that clients train in full or adapt with LoRA, by path."""
         paths = *self._trained_paths.values(), *self._lora_prefixes
         return {path: self.module.get_parameter(path) for path in paths}
-
-    @property
-    def _uses_lora_or_bfloat16(self) -> bool:
-        """Whether the run has a setting that keeps the learner from using its fast CPU kernels."""
-        return bool(self._lora_prefixes) or self._uses_bfloat16
 
     @property
     def _is_training(self) -> bool:

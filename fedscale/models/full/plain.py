@@ -18,6 +18,7 @@ from torch import Tensor, nn
 
 from fedscale.models.builtin.convnet import ConvNet
 from fedscale.models.client_module import ClientModule
+from fedscale.models.fast import layers
 from fedscale.models.full.dropout import preserve_rng_state
 from fedscale.models.full.lora_layers import add_adapters, tensor_paths
 from fedscale.models.full.network import Network, batch_norm_modes
@@ -84,6 +85,8 @@ class NetworkPath(PlainPath):
             parameter.requires_grad_(path in trained_paths)
         with preserve_rng_state(self.learner.device):
             add_adapters(module, self.network)
+        if self.learner._may_replace_kernels:
+            layers.accelerate(module)
         return module
 
     def set_mode(self, client: ClientModule, training: bool, size: int) -> None:

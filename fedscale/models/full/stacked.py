@@ -34,6 +34,7 @@ from fedscale.core.payload import DRAWS, Outputs, Payload
 from fedscale.models import passes
 from fedscale.models.base import plain_path_reason
 from fedscale.models.client_axis import count_clients, zero_gradients
+from fedscale.models.fast import operators
 from fedscale.models.fast.compiled import CompiledPasses
 from fedscale.models.fast.direct import DirectPasses
 from fedscale.models.fast.fused_sgd import FusedSGD
@@ -73,6 +74,9 @@ CHUNK_VALUES = {"cpu": 2**22, "cuda": 2**28}
 
 SINGLE_CLIENT_VALUES = 2**24
 """Maximum activations per training pass on a CPU if clients train one at a time: 64 MB."""
+
+ACTIVATIONS_PER_WEIGHT = 4
+"""A large model raises that limit, because each pass reorders all weights and their gradients."""
 
 EVALUATED_LAYER_VALUES = 2**20
 """Activations of a convolutional network's largest layer per evaluation pass on a CPU."""
@@ -172,6 +176,7 @@ class Stacked(Learner):
         self.one_by_one = False
         self.uncut_batches = False
         self.random = False
+        self._chosen_operators: dict[int, operators.Replacements] = {}  # by batch size
         self._loaded_paths: set[str] = set()  # `fix` lists the tensors of a saved model here.
 
         # A saved model gets its frozen weights later, in `fix`, and needs its own layers too.
@@ -381,16 +386,16 @@ class Stacked(Learner):
         """Train with `direct`, or with vmap if no direct passes are faster for this model."""
         self._direct = direct
         if direct is None:
-            # On a CPU, vmap gets faster convolutions, unless the model uses LoRA or bfloat16.
+            # On a CPU, vmap gets faster convolutions, unless the model uses LoRA.
             network = self.network
-            has_cpu_kernels = self.device.type == "cpu" and not network._uses_lora_or_bfloat16
+            has_cpu_kernels = self.device.type == "cpu" and not network._lora_prefixes
             self._uses_grouped_kernels = has_cpu_kernels and bool(network.convolutions)
             return
         # `direct.together` says that several clients share a forward pass, in which each trained
         # layer is a batched matrix product. This requires that all trained layers are linear. If
         # the flag is false, the clients run one after the other.
         self.one_by_one = not direct.together
-        if direct.together:
+        if direct.together and not self.network._uses_bfloat16:
             # `PerceptronPasses` is a subclass of `DirectPasses` that computes the same results
             # faster. `of` returns None unless the model is a plain multilayer perceptron.
             self._direct = PerceptronPasses.of(self) or direct
@@ -446,6 +451,24 @@ class Stacked(Learner):
         """The plain path, which is created once because it keeps modules for reuse."""
         return NetworkPath(self)
 
+    @property
+    def _may_replace_kernels(self) -> bool:
+        """Whether the model runs on a CPU, and the run does not ask for PyTorch's own kernels."""
+        return self.device.type == "cpu" and self.plain_reason != "fast_paths=false"
+
+    def _faster_operators(self, batch_size: int) -> operators.Replacements:
+        # With cached features, the frozen layers process no samples in training or evaluation.
+        return self._operators_for_all_layers(0 if self.network._caches_features else batch_size)
+
+    def _operators_for_all_layers(self, batch_size: int) -> operators.Replacements:
+        if not self._may_replace_kernels or self._compiled:
+            return {}
+        if batch_size not in self._chosen_operators:
+            self._chosen_operators[batch_size] = operators.choose(
+                self.network._layer_calls, batch_size, bfloat16=self.network._uses_bfloat16
+            )
+        return self._chosen_operators[batch_size]
+
     def _describe_path(self) -> str:
         """Return how clients are trained and why, which `--dry-run` prints."""
         if self.plain_reason:
@@ -480,7 +503,9 @@ class Stacked(Learner):
         ahead = UNLIMITED_AHEAD if self._backbone.pure else 0
         # `network.read` returns the features that enter the output layer.
         features = passes.parallel_map(self.network.read, batches, self.device, ahead=ahead)
-        return torch.cat(list(features))
+        # A cached feature must not depend on how many samples were requested with it.
+        with operators.replacing(self._operators_for_all_layers(self._feature_batch_size)):
+            return torch.cat(list(features))
 
     def _keeps_pixels(self, images: np.ndarray) -> bool:
         """Return whether `inputs` neither resizes these images nor replaces them by features.
@@ -678,7 +703,7 @@ class Stacked(Learner):
         # given `weights`, but gets none here, so that any gradients are left to autograd.
         runs_directly_one_by_one = self._direct and self.one_by_one
         if self._uses_grouped_kernels or runs_directly_one_by_one:
-            return Kernels(weights={}, channels_last=True)
+            return Kernels(weights={})
         return None
 
     # Evaluation, and the outputs for custom losses.
@@ -770,6 +795,10 @@ class Stacked(Learner):
         return self._samples_per_pass() // clients
 
     @cached_property
+    def _num_weights(self) -> int:
+        return sum(parameter.numel() for parameter in self.network.module.parameters())
+
+    @cached_property
     def _convolution_batch_size(self) -> int:
         """The evaluation batch size if a CPU convolves for one client at a time; otherwise 0."""
         network = self.network
@@ -781,8 +810,7 @@ class Stacked(Learner):
         # Evaluation frees each layer's activations, so memory depends only on the largest layer.
         # oneDNN reorders the weights in every pass. To amortize that, a large model's batch has
         # about as many activations as it has weights.
-        num_weights = sum(parameter.numel() for parameter in network.module.parameters())
-        max_activations = max(EVALUATED_LAYER_VALUES, num_weights)
+        max_activations = max(EVALUATED_LAYER_VALUES, self._num_weights)
         return max(1, max_activations // network._largest_layer_activations)
 
     def clients_per_pass(self, clients: int, batch: Tensor) -> int:
@@ -808,7 +836,8 @@ class Stacked(Learner):
         # Direct passes for one client at a time can be larger. A model with dropout keeps the
         # common size, because its masks depend on where a batch is split.
         if self._direct and self.one_by_one and not self.random:
-            return max(1, SINGLE_CLIENT_VALUES // self.network._activations_per_sample)
+            limit = max(SINGLE_CLIENT_VALUES, ACTIVATIONS_PER_WEIGHT * self._num_weights)
+            return max(1, limit // self.network._activations_per_sample)
         return self._samples_per_pass()
 
     def _samples_per_pass(self) -> int:

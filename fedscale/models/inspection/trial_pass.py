@@ -41,6 +41,8 @@ class TrialPass(NamedTuple):
     """The total size of all layers' outputs."""
     largest_layer: int
     """The size of the largest of these outputs."""
+    output_shapes: list[tuple[str, tuple[int, ...]]]
+    """The path of each called layer, and the shape of its output for the whole trial batch."""
 
 
 @contextmanager
@@ -49,6 +51,9 @@ def record_layer_calls(module: nn.Module, batch_size: int) -> Iterator[LayerCall
     calls = LayerCalls(outputs=[], input_sizes={})
 
     def record(path: str, _: nn.Module, inputs: tuple[object, ...], output: object) -> None:
+        # With a padding mask, `nn.TransformerEncoder` evaluates nested tensors, which lack a shape.
+        if isinstance(output, Tensor) and output.is_nested:
+            output = output.to_padded_tensor(0.0)
         calls.outputs.append((path, output))
         if inputs and isinstance(inputs[0], Tensor):
             calls.input_sizes[path] = inputs[0].numel() // batch_size
@@ -79,7 +84,8 @@ def analyze_pass(
         raise UnsupportedModelError(
             "the model's output is not finite; check its initialization and the data"
         )
-    sizes = [output.numel() for _, output in calls.outputs if isinstance(output, Tensor)]
+    tensor_outputs = [call for call in calls.outputs if isinstance(call[1], Tensor)]
+    sizes = [output.numel() for _, output in tensor_outputs]
     last_calls_first = dict.fromkeys(
         path
         for path, output in reversed(calls.outputs)
@@ -92,6 +98,7 @@ def analyze_pass(
         input_sizes=calls.input_sizes,
         activations=max(1, sum(sizes) // batch_size),
         largest_layer=max(1, max(sizes, default=0) // batch_size),
+        output_shapes=[(path, tuple(output.shape)) for path, output in tensor_outputs],
     )
 
 

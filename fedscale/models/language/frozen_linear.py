@@ -6,18 +6,17 @@ bfloat16, it is very slow on processors that lack bfloat16 instructions.
 
 from __future__ import annotations
 
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from fedscale.core.torch_internals import UnsupportedTorchError, onednn_linear
+from fedscale.core.torch_internals import onednn_linear
+from fedscale.models.fast import products
 from fedscale.models.prompted.fast import has_native_bfloat16
 
-MIN_ONEDNN_TOKENS = 32
-"""oneDNN compiles a kernel for each shape, which does not pay off for fewer tokens."""
 UPCAST_ROWS = 512
 """Rows of a bfloat16 weight that are converted to float32 at a time."""
 
@@ -31,9 +30,11 @@ def weight_matrix(layer: Any) -> Tensor:
 
 def accelerate(model: Any) -> None:
     """Replace the forward pass of a frozen model's linear layers, where that is faster."""
-    if model.device.type != "cpu" or (model.dtype == torch.bfloat16 and has_native_bfloat16()):
+    is_bfloat16 = model.dtype == torch.bfloat16
+    gains = not has_native_bfloat16() if is_bfloat16 else products.prefers_onednn()
+    if model.device.type != "cpu" or not gains:
         return
-    function = _UpcastProduct if model.dtype == torch.bfloat16 else _Product
+    function = _UpcastProduct if is_bfloat16 else _Product
     for layer in model.modules():
         # `Conv1D` is GPT-2's linear layer.
         if type(layer) is torch.nn.Linear or type(layer).__name__ == "Conv1D":
@@ -47,27 +48,10 @@ def _forward(function: Any, weight: Tensor, bias: Tensor | None, x: Tensor) -> T
 
 def product(x: Tensor, weight: Tensor) -> Tensor:
     """Return x·Wᵀ in float32, without recording it for autograd."""
-    is_large = x.numel() >= MIN_ONEDNN_TOKENS * x.shape[-1]
-    if is_large and x.device.type == "cpu" and torch.backends.mkldnn.enabled and has_onednn():
+    is_large = x.numel() >= products.MIN_SIDE * x.shape[-1]
+    if is_large and x.is_cpu and torch.backends.mkldnn.enabled and products.prefers_onednn():
         return onednn_linear(x, weight)
     return F.linear(x, weight)
-
-
-@cache
-def has_onednn() -> bool:
-    """Return whether PyTorch uses MKL and has a working oneDNN operator to replace it.
-
-    The operator is not part of PyTorch's public API, so its results are checked before use.
-    """
-    # Products of small integers are exact. The backward pass uses the transposed weight.
-    x = torch.arange(12.0).float().view(2, 2, 3)
-    weight = torch.arange(9.0).float().view(3, 3)
-    try:
-        return torch.backends.mkl.is_available() and all(
-            torch.equal(onednn_linear(x, matrix), x @ matrix.T) for matrix in (weight, weight.T)
-        )
-    except (UnsupportedTorchError, RuntimeError, TypeError):
-        return False
 
 
 class _Product(torch.autograd.Function):

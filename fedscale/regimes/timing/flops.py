@@ -21,8 +21,8 @@ from fedscale.core.payload import DRAWS, Payload
 from fedscale.core.torch_internals import (
     bilinear_operator,
     flop_formulas,
+    intercepting_operators,
     is_onednn_linear,
-    observing_operators,
 )
 from fedscale.local.ondemand import OnDemand
 from fedscale.models import passes
@@ -112,8 +112,13 @@ class _FlopCounter:
         self._formulas = flop_formulas()
         self._bilinear = bilinear_operator()
 
-    def add(self, operator: Any, args: Any, kwargs: dict[str, Any], result: Any) -> None:
-        """Count one call of an operator."""
+    def call(self, operator: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+        """Run an operator, and count it."""
+        result = operator(*args, **kwargs)
+        self._add(operator, args, kwargs, result)
+        return result
+
+    def _add(self, operator: Any, args: Any, kwargs: dict[str, Any], result: Any) -> None:
         name = operator.overloadpacket.__name__  # This is the operator's name, such as "mm".
         if name == "convolution_backward":
             self.total += _convolution_backward_flops(args)
@@ -139,7 +144,7 @@ def count_operations() -> Iterator[_FlopCounter]:
         for backend in backends:
             backend.enabled = False
         counter = _FlopCounter()
-        with sdpa_kernel(SDPBackend.MATH), observing_operators(counter.add):
+        with sdpa_kernel(SDPBackend.MATH), intercepting_operators(counter.call):
             yield counter
     finally:
         for backend, value in zip(backends, enabled, strict=True):

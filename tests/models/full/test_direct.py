@@ -13,7 +13,7 @@ from fedscale.core.payload import DRAWS, Payload
 from fedscale.engine.problems import load_problem
 from fedscale.models import passes
 from fedscale.models.fast import direct as fast_direct
-from fedscale.models.fast import fourier, vmap
+from fedscale.models.fast import fourier, processor, vmap
 from fedscale.models.fast.fused_sgd import FusedSGD, clipping_factors
 from fedscale.models.fast.perceptron import PerceptronPasses
 from tests.support import tabular
@@ -138,6 +138,7 @@ def small_models_count_as_large(monkeypatch):
     monkeypatch.setattr(fast_direct, "MIN_WEIGHTS_ALONE", 2**12)
     monkeypatch.setattr(fast_direct, "CACHE_BYTES", 2**16)
     monkeypatch.setattr(fast_direct, "WINDOW_BYTES", 2**12)
+    monkeypatch.setattr(processor, "has_slow_mkl", lambda: False)  # It would rule out `fourier`.
 
 
 def configure(make, method="fedavg", **settings):

@@ -55,7 +55,7 @@ def test_grouped_gradients_and_logits_equal_those_of_plain_modules(make):
 def test_pooling_without_gradients_equals_that_of_pytorch(shape, options):
     images = torch.randn(2, 3, *shape)
     images[0, 0, 1, 1] = torch.nan
-    with Kernels({}, channels_last=True):
+    with Kernels({}):
         pooled = F.max_pool2d(images, 2, **options)
     expected = F.max_pool2d(images, 2, **options)
     torch.testing.assert_close(pooled, expected, rtol=0, atol=0, equal_nan=True)

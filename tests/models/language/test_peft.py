@@ -11,6 +11,7 @@ from safetensors.torch import load_file
 import fedscale as fs
 from fedscale.core.payload import DRAWS
 from fedscale.engine.problems import load_problem
+from fedscale.models.fast import processor, products
 from fedscale.models.language import frozen_linear, layers
 from fedscale.models.language.export import adapter_files
 from fedscale.models.lora import LoRA
@@ -67,7 +68,8 @@ def encoder_logits(model, folder, inputs):
     ],
 )
 def test_losses_and_gradients_match_peft(configure, examples, kind, options, tmp_path, monkeypatch):
-    monkeypatch.setattr(frozen_linear, "MIN_ONEDNN_TOKENS", 1)
+    monkeypatch.setattr(processor, "has_slow_mkl", lambda: True)
+    monkeypatch.setattr(products, "MIN_SIDE", 1)
     config = configure(kind, options)
     learner, payload, tokens, labels = prepare(config)
     grads, losses = learner.gradients(payload, tokens, labels, [2, 3], chunk=4)

@@ -1,0 +1,279 @@
+"""Replaced operators change results only by rounding, on each kind of processor."""
+
+import itertools
+import platform
+from collections import Counter
+
+import numpy as np
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+import fedscale as fs
+from fedscale.engine.problems import load_problem
+from fedscale.models import passes
+from fedscale.models.builtin.architectures import resnet
+from fedscale.models.fast import direct, operators, processor, products, winograd
+from tests.algorithms.examples import Plain
+from tests.models.full.test_direct import CLASSES, configure, convolutional, mlp
+from tests.support import tabular, torch_names
+from tests.support.tiny_run import finish, same
+
+needs_onednn = pytest.mark.skipif(platform.machine() != "x86_64", reason="it needs oneDNN")
+PROCESSORS = ["avx2", pytest.param("slow mkl", marks=needs_onednn)]
+
+
+def pretend(monkeypatch, kind):
+    monkeypatch.setattr(processor, "has_avx2_only", lambda: kind == "avx2")
+    monkeypatch.setattr(processor, "has_slow_mkl", lambda: kind == "slow mkl")
+
+
+@pytest.fixture(params=PROCESSORS)
+def calls(request, monkeypatch):
+    """Replace the operators of small layers too, and count the calls of the faster kernels."""
+    pretend(monkeypatch, request.param)
+    monkeypatch.setattr(operators, "MIN_SAVING_PER_LAYER", 0)
+    monkeypatch.setattr(products, "MIN_SIDE", 4)
+    monkeypatch.setattr(products, "MIN_MULTIPLICATIONS", 1)
+    monkeypatch.setattr(winograd, "DIRECT_COST", 100)
+    monkeypatch.setattr(winograd, "DIRECT_BACKWARD_COST", 100)
+    monkeypatch.setattr(direct, "MIN_WEIGHTS_ALONE", 1)
+    counts = Counter()
+
+    def count(module, name):
+        kernel = getattr(module, name)
+        monkeypatch.setattr(module, name, lambda *args: counts.update([name]) or kernel(*args))
+
+    count(winograd, "forward")
+    count(winograd, "backward")
+    count(products, "onednn_product")
+    torch.manual_seed(0)
+    return counts
+
+
+def chosen_operators():
+    calls = [
+        operators.LayerCall(nn.Conv2d(8, 8, 3), (1, 8, 8, 8), 1),
+        operators.LayerCall(nn.Linear(8, 8), (1, 8), 1),
+    ]
+    return operators.choose(calls, 8, bfloat16=False)
+
+
+def known():
+    first = nn.Conv2d(1, 8, 3, padding=1), nn.Tanh()
+    second = nn.Conv2d(8, 8, 3, bias=False), nn.GroupNorm(2, 8), nn.Tanh()
+    dense = nn.Flatten(), nn.Linear(288, 16), nn.Tanh(), nn.Linear(16, CLASSES)
+    return nn.Sequential(*first, *second, *dense)
+
+
+class Unknown(nn.Module):
+    """It takes the plain path, and uses attention, checkpointing, `view` and a sparse matrix."""
+
+    def __init__(self):
+        super().__init__()
+        self.images = known()[:5]
+        layer = nn.TransformerEncoderLayer(8, 2, 16, 0.0, "gelu", batch_first=True)
+        self.encoder = nn.TransformerEncoder(layer, 1)
+        self.head = nn.Linear(8, CLASSES)
+
+    def forward(self, x):
+        tokens = checkpoint(self.images, x, use_reentrant=False).view(len(x), 8, -1).mT
+        is_padding = (torch.arange(36) >= 30).expand(len(x), -1)
+        features = self.encoder(tokens, src_key_padding_mask=is_padding).mean(1)
+        return self.head(torch.mm(torch.eye(8).to_sparse(), features.T).T)
+
+
+@needs_onednn
+@pytest.mark.parametrize("shape", [(40, 33, 50), (300, 200, 8), (8, 200, 300), (3, 40, 33, 50)])
+def test_products_of_any_strides_are_contiguous_and_not_rounded(shape):
+    *batch, rows, inner, columns = shape
+
+    def variants(*size):
+        values = torch.randn(*batch, *size)
+        with_gaps = values.repeat_interleave(2, -1)[..., ::2]
+        return values, values.mT.contiguous().mT, with_gaps, values[..., :1].expand_as(values)
+
+    for left, right in itertools.product(variants(rows, inner), variants(inner, columns)):
+        product, exact = products.onednn_product(left, right), left.double() @ right.double()
+        assert product.is_contiguous()
+        assert ((product - exact).abs() < 1e-5 * (left.abs() @ right.abs())).all()
+
+
+def products_with_options():
+    total, left, right = (torch.arange(64.0).add(shift).sin().view(8, 8) for shift in range(3))
+    results = []
+    for options in {}, {"alpha": 2}, {"beta": 0.5}:
+        results += [
+            torch.addmm(total[0], left, right, **options),
+            torch.baddbmm(total[None], left[None], right[None], **options),
+            total.clone().addmm_(left, right, **options),
+            total.clone()[None].baddbmm_(left[None], right[None], **options),
+        ]
+    return [*results, left.double() @ right.double(), left.long() @ right.long()]
+
+
+def convolutions_with_options():
+    images = torch.arange(2304.0).sin().view(4, 16, 6, 6).requires_grad_()
+    weight = torch.arange(2304.0).cos().view(16, 16, 3, 3).div(12).requires_grad_()
+    bias = torch.ones(16, requires_grad=True)
+    channels_last = torch.channels_last
+    outputs = [
+        F.conv2d(images, weight, bias),
+        F.conv2d(images, weight, padding=(2, 1)),
+        F.conv2d(images.contiguous(memory_format=channels_last), weight),
+        F.conv2d(images, weight.contiguous(memory_format=channels_last)),
+        F.conv2d(images, weight.detach()),
+        F.conv2d(images[0], weight, padding="same"),
+        F.conv2d(images, weight, stride=2),
+        F.conv2d(images, weight, dilation=2),
+        F.conv2d(images, weight[:, :8], groups=2),
+        F.conv_transpose2d(images, weight),
+    ]
+    loss = sum(output.square().mean() for output in outputs)
+    grads = torch.autograd.grad(loss, [images, weight, bias], create_graph=True)
+    second = torch.autograd.grad(grads[0].square().sum(), weight)
+    return outputs, [grad.contiguous() for grad in (*grads, *second)]
+
+
+def test_operators_keep_their_options_dtypes_and_strides(calls):
+    with operators.replacing(chosen_operators()):
+        results = products_with_options(), convolutions_with_options()
+    assert calls
+    expected = products_with_options(), convolutions_with_options()
+    torch.testing.assert_close(results, expected, check_stride=True)
+
+
+def test_errors_are_pytorchs_and_end_the_replacement(calls):
+    expectation = pytest.raises(RuntimeError, match="cannot be multiplied")
+    with expectation, operators.replacing(chosen_operators()):
+        torch.ones(8, 8) @ torch.ones(9, 8)
+    products_with_options(), convolutions_with_options()
+    assert not calls and not operators.active()
+
+
+def test_pytorchs_kernels_remain_if_operators_cannot_be_intercepted(calls):
+    with torch_names.hidden("TorchDispatchMode"), operators.replacing(chosen_operators()):
+        products_with_options(), convolutions_with_options()
+    assert not calls
+
+
+@pytest.mark.filterwarnings("ignore:The PyTorch API of nested tensors")
+@pytest.mark.parametrize(
+    ("make", "settings"),
+    [
+        (known, {"optimizer.momentum": 0.9}),
+        (Unknown, {}),
+        (known, {"algorithm": Plain()}),
+        (known, {"backbone.train": "head"}),
+        pytest.param(known, {"local.name": "scaffold"}, marks=pytest.mark.slow),
+        pytest.param(known, {"backbone.train": "lora"}, marks=pytest.mark.slow),
+        pytest.param(known, {"privacy.name": "dp_sgd", "privacy.noise": 0}, marks=pytest.mark.slow),
+        pytest.param(known, {"devices.name": "uniform"}, marks=pytest.mark.slow),
+        pytest.param(
+            known, {"devices.name": "uniform", "algorithm": Plain()}, marks=pytest.mark.slow
+        ),
+    ],
+)
+def test_runs_equal_those_with_pytorchs_own_kernels(make, settings, calls):
+    expected = fs.run(configure(make, fast_paths=False, **settings))
+    assert not calls
+    result = fs.run(configure(make, **settings))
+    assert calls and not operators.active()
+    assert torch.get_float32_matmul_precision() == "highest"
+    tabular.assert_close(result.payload, expected.payload, 1e-5)
+    for column in {"loss", "train_loss", "sim_seconds"} & {*expected.rounds}:
+        values = (run.rounds[column].to_numpy(float, na_value=0) for run in (result, expected))
+        np.testing.assert_allclose(*values, rtol=1e-5)
+
+
+def test_a_run_resumes_exactly_with_any_number_of_threads(calls, tmp_path):
+    config = configure(known, eval_every=1)
+    whole = finish(tabular.start(config)).payload()
+    single_threaded = calls.total()
+    tabular.start(config, tmp_path).advance()
+    assert same(finish(tabular.start(config, tmp_path, resume=True)).payload(), whole)
+    calls.clear()
+    assert same(finish(tabular.start(config.replace({"cpus_per_worker": 2}))).payload(), whole)
+    assert calls.total() == single_threaded
+
+
+def test_the_threads_of_the_pool_use_the_callers_operators(calls):
+    passes.use_threads(2)
+    with operators.replacing(chosen_operators()):
+        used = [*passes.parallel_map(lambda _: operators.active(), range(4), torch.device("cpu"))]
+    assert used == [chosen_operators()] * 4
+
+
+@pytest.mark.parametrize(
+    ("kind", "blocks", "width", "is_replaced"),
+    [
+        ("avx2", (1, 1), 64, True),
+        ("avx2", (1, 1), 16, False),
+        ("slow mkl", (1, 1), 64, False),
+        ("other", (1, 1), 64, False),
+    ],
+)
+def test_only_a_model_that_gains_is_intercepted(kind, blocks, width, is_replaced, monkeypatch):
+    pretend(monkeypatch, kind)
+
+    def make():
+        return resnet((1, 8, 8), CLASSES, blocks, width, "group")
+
+    config = configure(make)
+    learner = config.backbone.learner(config, load_problem(config), "float32", "cpu")
+    assert bool(learner._faster_operators(512)) is is_replaced
+    assert not learner._faster_operators(1)
+
+
+@pytest.mark.parametrize(
+    ("vectors", "is_amd", "expected"),
+    [("AVX512", True, True), ("AVX512", False, False), ("AVX2", True, False)],
+)
+def test_mkl_is_slow_only_on_amd_with_avx512(vectors, is_amd, expected, monkeypatch):
+    monkeypatch.setattr(torch.backends.cpu, "get_cpu_capability", lambda: vectors)
+    monkeypatch.setattr(torch.backends.mkl, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {"sse4a": is_amd}, raising=False)
+    assert processor.has_slow_mkl.__wrapped__() is expected
+
+
+def test_emulated_bfloat16_rounds_like_pytorchs_kernels(monkeypatch):
+    monkeypatch.setattr(operators, "cpu_has_bfloat16", lambda: False)
+    torch.manual_seed(0)
+    left, right, images = torch.randn(20, 64), torch.randn(64, 30), torch.randn(2, 8, 6, 6)
+
+    def results():
+        with torch.autocast("cpu", torch.bfloat16):
+            return left @ right, F.conv2d(images, images[:, :, :3, :3])
+
+    with operators.replacing(operators.choose([], 1, bfloat16=True)):
+        emulated = results()
+    torch.testing.assert_close(emulated, results(), rtol=2**-7, atol=2**-10)
+    assert (emulated[0] == results()[0]).float().mean() > 0.95
+
+
+@pytest.mark.parametrize("native", [False, True])
+@pytest.mark.parametrize(
+    ("make", "alone", "path"),
+    [
+        (mlp, 2**19, "batched linear layers"),
+        (convolutional, 1, "faster CPU kernels"),
+        (convolutional, 2**19, "grouped convolutions"),
+    ],
+)
+def test_bfloat16_keeps_the_fast_paths(make, alone, path, native, monkeypatch):
+    monkeypatch.setattr(operators, "cpu_has_bfloat16", lambda: native)
+    monkeypatch.setattr(direct, "MIN_WEIGHTS_ALONE", alone)
+    settings = {"data.clients": 2, "data.partition": "iid", "local.batch_size": 40, "rounds": 1}
+    config = configure(make, precision="bfloat16", **settings)
+    learner = config.backbone.learner(config, load_problem(config), "bfloat16", "cpu")
+    assert path in learner._describe_path()
+    start = learner.initial([0], init="shared")["head.weight"][0].numpy()
+    fast, plain, exact = (
+        fs.run(config.replace(changes)).payload["head.weight"][0] - start
+        for changes in ({}, {"fast_paths": False}, {"precision": "float32"})
+    )
+    size = np.linalg.norm(exact)
+    assert np.linalg.norm(fast - plain) < 0.03 * size
+    assert 1e-4 * size < np.linalg.norm(fast - exact) < 0.05 * size
