@@ -8,7 +8,6 @@ link probability. Each checkout has its own process with one thread, and they ta
 
 from __future__ import annotations
 
-import json
 import sys
 import tempfile
 import time
@@ -16,8 +15,7 @@ from pathlib import Path
 
 import click
 import peers
-from own_methods import wait_for_turn
-from systems.lockstep import MARKER, interleave
+from systems.lockstep import finish, interleave, wait_for_turn
 
 import fedscale as fs
 
@@ -39,7 +37,7 @@ def run_child(devices: str) -> None:
         for row in run.clusters.itertuples():
             clusters.append([row.chosen, [[*map(int, cluster)] for cluster in row.clusters]])
     result = {"seconds": seconds / len(SEEDS), "clusters": clusters}
-    print(f"\n{MARKER}{json.dumps(result)}", flush=True)
+    finish(result)
 
 
 @click.command(help=__doc__)

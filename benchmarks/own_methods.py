@@ -10,7 +10,6 @@ take turns after each evaluation. A checkout without `client_loss` runs the same
 
 from __future__ import annotations
 
-import json
 import sys
 import tempfile
 import time
@@ -22,7 +21,7 @@ import peers
 import torch
 import torch.nn.functional as F
 from named import Fedscale
-from systems.lockstep import MARKER, interleave, peak_gb
+from systems.lockstep import finish, interleave, peak_gb, wait_for_turn
 from systems.named_loop import Loop
 from torch import Tensor
 
@@ -91,12 +90,6 @@ def configuration(case: str, scale: int, rounds: int) -> RunConfig:
     return config.replace(changes)
 
 
-def wait_for_turn(row: object = None) -> None:
-    """Let the other systems run until their next evaluation."""
-    print(f"\n{MARKER}null", flush=True)
-    sys.stdin.readline()
-
-
 def time_fedscale(config: RunConfig) -> float:
     """Return the CPU seconds of a run, after a tiny run that completes the imports."""
     tiny = {"data.train_size": 4000, "data.test_size": 10, "data.partition": "iid"}
@@ -126,7 +119,7 @@ def run_child(system: str, case: str, scale: str, rounds: str) -> None:
     """Measure one system, and print the result for `interleave`."""
     config = configuration(case, int(scale), int(rounds))
     seconds = time_loop(config) if system == "loop" else time_fedscale(config)
-    print(f"\n{MARKER}{json.dumps({'seconds': seconds, 'peak_gb': peak_gb()})}", flush=True)
+    finish({"seconds": seconds, "peak_gb": peak_gb()})
 
 
 def compare(

@@ -11,7 +11,6 @@ they take turns.
 
 from __future__ import annotations
 
-import json
 import sys
 import time
 from collections.abc import Callable
@@ -22,8 +21,8 @@ import torch
 import torch.nn.functional as F
 from cnn_cohort import CHANNELS_LAST, Plain
 from named import Fedscale
-from own_methods import compare, wait_for_turn
-from systems.lockstep import MARKER, peak_gb
+from own_methods import compare
+from systems.lockstep import finish, peak_gb, wait_for_turn
 
 import fedscale as fs
 from fedscale.config import RunConfig
@@ -106,7 +105,7 @@ def run_child(system: str, case: str, steps: str) -> None:
         seconds = time_rounds(loop_rounds(cnn_config(int(steps)), LOOP_LAYOUTS[system]))
     else:
         seconds = time_rounds(fedscale_rounds(cnn_config(int(steps))))
-    print(f"\n{MARKER}{json.dumps({'seconds': seconds, 'peak_gb': peak_gb()})}", flush=True)
+    finish({"seconds": seconds, "peak_gb": peak_gb()})
 
 
 @click.command(help=__doc__)

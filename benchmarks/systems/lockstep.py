@@ -61,8 +61,25 @@ def _sum_over_children(measure: Callable[[psutil.Process], float]) -> float:
     return total
 
 
-def _child_seconds() -> float:
+def child_seconds() -> float:
+    """Return the CPU time of this process's descendants."""
     return _sum_over_children(lambda child: sum(child.cpu_times()[:2]))
+
+
+def child_gb() -> float:
+    """Return the private memory of this process's descendants."""
+    return _sum_over_children(lambda child: child.memory_full_info().uss) / 1e9
+
+
+def wait_for_turn(row: object = None) -> None:
+    """Let the other systems of `interleave` run."""
+    print(f"\n{MARKER}null", flush=True)
+    sys.stdin.readline()
+
+
+def finish(measurements: dict[str, Any]) -> None:
+    """Print a system's result for `interleave`."""
+    print(f"\n{MARKER}{json.dumps(measurements)}", flush=True)
 
 
 class Meter:
@@ -75,18 +92,16 @@ class Meter:
 
     def start(self) -> None:
         """Restart the clock, for example to exclude data generation."""
-        self.started = _child_seconds() + time.process_time()
+        self.started = child_seconds() + time.process_time()
 
     def end_round(self) -> None:
         """Count a round; at the end of a block, record it and wait for the other systems."""
         self.round += 1
         if (self.round - 1) % self.case.block_rounds or self.round == self.case.rounds:
             return
-        self.seconds.append(time.process_time() + _child_seconds() - self.started)
-        private = _sum_over_children(lambda child: child.memory_full_info().uss) / 1e9
-        self.children_gb = max(self.children_gb, private)
-        print(f"\n{MARKER}null", flush=True)
-        sys.stdin.readline()
+        self.seconds.append(time.process_time() + child_seconds() - self.started)
+        self.children_gb = max(self.children_gb, child_gb())
+        wait_for_turn()
         self.start()
 
 
@@ -101,7 +116,7 @@ def serve(run: Callable[[Case, Meter], dict[str, float]]) -> None:
         "seconds": [seconds / case.block_rounds for seconds in blocks],
         "peak_gb": peak_gb() + meter.children_gb,
     }
-    print(f"\n{MARKER}{json.dumps(asdict(case) | measured | report)}", flush=True)
+    finish(asdict(case) | measured | report)
 
 
 def interleave(commands: Sequence[Sequence[Any]], env: dict[str, str]) -> list[dict[str, Any]]:

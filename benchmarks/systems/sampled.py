@@ -55,6 +55,8 @@ def _tensors(x: np.ndarray, y: np.ndarray) -> tuple[Tensor, Tensor]:
 class Baseline:
     """The model, data and local training that the baseline systems share."""
 
+    batch_size, lr = BATCH_SIZE, LEARNING_RATE
+
     def __init__(self, case: Case) -> None:
         torch.manual_seed(0)
         self.case, self.model = case, MODELS[case.model]()
@@ -68,9 +70,9 @@ class Baseline:
     def train(self, state: dict[str, Tensor], client: int) -> dict[str, Tensor]:
         """Train one epoch from `state`; the next call overwrites the returned tensors."""
         self.model.load_state_dict(state)
-        optimizer = torch.optim.SGD(self.model.parameters(), LEARNING_RATE)
+        optimizer = torch.optim.SGD(self.model.parameters(), self.lr)
         inputs, labels = self.data(client)
-        for x, y in zip(inputs.split(BATCH_SIZE), labels.split(BATCH_SIZE), strict=True):
+        for x, y in zip(inputs.split(self.batch_size), labels.split(self.batch_size), strict=True):
             optimizer.zero_grad()
             F.cross_entropy(self.model(x), y).backward()
             optimizer.step()

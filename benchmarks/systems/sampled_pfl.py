@@ -45,8 +45,8 @@ def run(case: Case, meter: Meter) -> dict[str, float]:
         model=PyTorchModel(net, torch.optim.SGD, torch.optim.SGD(net.parameters(), lr=1.0)),
         model_train_params=NNTrainHyperParams(
             local_num_epochs=1,
-            local_learning_rate=sampled.LEARNING_RATE,
-            local_batch_size=sampled.BATCH_SIZE,
+            local_learning_rate=baseline.lr,
+            local_batch_size=baseline.batch_size,
         ),
         model_eval_params=NNEvalHyperParams(local_batch_size=sampled.SAMPLES),
         callbacks=[RoundTimer()],

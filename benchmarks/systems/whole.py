@@ -1,6 +1,6 @@
-"""The workload of whole_run.py for the baselines. It does not import fedscale.
+"""The workload of whole_run.py for the baselines, which run none of fedscale's training code.
 
-Usage: whole.py SYSTEM MODEL ROUNDS DATA SEED, which prints the measurement as JSON.
+Usage: whole.py SYSTEM CASE, where CASE has the fields of `Case` as JSON.
 """
 
 from __future__ import annotations
@@ -9,46 +9,19 @@ import importlib
 import json
 import sys
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import ClassVar
 
 import numpy as np
 import sampled
 import torch
 import torch.nn.functional as F
-from lockstep import MARKER, _child_seconds, peak_gb
+import whole_models
+from lockstep import child_gb, child_seconds, finish, peak_gb, wait_for_turn
 from torch import Tensor, nn
 
-CLIENTS, COHORT = 100, 10
-
-
-def linear() -> nn.Module:
-    """Return a logistic regression model."""
-    return nn.Sequential(nn.Flatten(), nn.Linear(784, 10))
-
-
-def two_nn() -> nn.Module:
-    """Return the 2NN of McMahan et al. 2017."""
-    hidden = nn.Linear(784, 200), nn.ReLU(), nn.Linear(200, 200), nn.ReLU()
-    return nn.Sequential(nn.Flatten(), *hidden, nn.Linear(200, 10))
-
-
-def cnn() -> nn.Module:
-    """Return the CNN of McMahan et al. 2017."""
-    first = nn.Conv2d(1, 32, 5, padding=2), nn.ReLU(), nn.MaxPool2d(2)
-    second = nn.Conv2d(32, 64, 5, padding=2), nn.ReLU(), nn.MaxPool2d(2)
-    dense = nn.Linear(3136, 512), nn.ReLU(), nn.Linear(512, 10)
-    return nn.Sequential(*first, *second, nn.Flatten(), *dense)
-
-
-def resnet18() -> nn.Module:
-    """Return torchvision's ResNet-18 for one input channel."""
-    model = sampled.resnet18()
-    model.conv1 = nn.Conv2d(1, 64, 7, 2, 3, bias=False)
-    return model
-
-
-MODELS = {"linear": linear, "two_nn": two_nn, "cnn": cnn, "resnet18": resnet18}
+TUNED_LOOPS = {"channels-last": False, "channels-last-bf16": True}
+"""Whether each tuned loop uses bfloat16."""
 
 
 @dataclass(frozen=True)
@@ -57,11 +30,17 @@ class Case:
 
     model: str
     rounds: int
+    clients: int
+    cohort: int
+    batch_size: int
+    lr: float
     data: str
     seed: int
-    clients: int = CLIENTS
-    cohort: int = COHORT
-    models: ClassVar = MODELS
+
+    @property
+    def models(self) -> dict[str, Callable[[], nn.Module]]:
+        """The model's factory, by its name."""
+        return {self.model: getattr(whole_models, self.model)}
 
     def baseline(self) -> Baseline:
         """Load the data and build the model."""
@@ -73,17 +52,18 @@ class Baseline(sampled.Baseline):
 
     def __init__(self, case: Case) -> None:
         torch.manual_seed(case.seed)
-        self.case, self.model = case, MODELS[case.model]()
+        self.case, self.model = case, case.models[case.model]()
+        self.batch_size, self.lr = case.batch_size, case.lr
         with np.load(case.data) as saved:
             arrays = {name: torch.from_numpy(saved[name]) for name in saved.files}
-        self.x, self.test_x = (arrays[name][:, None] / 127.5 - 1 for name in ("x", "x_test"))
+        self.x, self.test_x = (_normalized(arrays[name]) for name in ("x", "x_test"))
         self.y, self.test_y = arrays["y"], arrays["y_test"]
         self.rows = arrays["rows"].split(arrays["sizes"].tolist())
 
     def data(self, client: int) -> tuple[Tensor, Tensor]:
         """Return a client's samples in a new order, without a last batch of one for BatchNorm."""
         rows = self.rows[client][torch.randperm(len(self.rows[client]))]
-        rows = rows[:-1] if len(rows) % sampled.BATCH_SIZE == 1 < len(rows) else rows
+        rows = rows[:-1] if len(rows) % self.batch_size == 1 < len(rows) else rows
         return self.x[rows], self.y[rows]
 
     @torch.no_grad()
@@ -94,39 +74,52 @@ class Baseline(sampled.Baseline):
         return {"loss": F.cross_entropy(logits, self.test_y).item()}
 
 
+def _normalized(images: Tensor) -> Tensor:
+    channels_first = images[:, None] if images.ndim == 3 else images.permute(0, 3, 1, 2)
+    return channels_first.contiguous() / 127.5 - 1
+
+
 class Clock:
-    """Measures CPU seconds after `warm_up` rounds, including those of child processes."""
+    """Adds up the CPU seconds after `warm_up` rounds, and lets other systems run between rounds."""
 
-    children_gb = 0.0
-
-    def __init__(self, warm_up: int) -> None:
+    def __init__(self, warm_up: int = 0) -> None:
         self.warm_up, self.round = warm_up, 0
+        self.seconds, self.children_gb = 0.0, 0.0
+        self.start()
 
     def start(self) -> None:
         """Restart the clock."""
-        self.started, self.children = _child_seconds() + time.process_time(), _child_seconds()
+        self.children_started, self.started = child_seconds(), time.process_time()
 
     def end_round(self) -> None:
         """Count a round. Child processes are read now because they end with the last round."""
         self.round += 1
-        self.children = _child_seconds()
-        if self.round == self.warm_up:
-            self.start()
+        if self.round > self.warm_up:
+            self.stop()
+            self.seconds += child_seconds() - self.children_started
+        self.children_gb = max(self.children_gb, child_gb())
+        wait_for_turn()
+        self.start()
 
-    def seconds(self) -> float:
-        """Return the time since the start."""
-        return time.process_time() + self.children - self.started
+    def stop(self) -> None:
+        """Add this process's time since the clock was started."""
+        self.seconds += time.process_time() - self.started
 
 
-def main(system: str, model: str, rounds: str, data: str, seed: str) -> None:
+def main(system: str, fields: str) -> None:
     """Run one system. Flower's first round starts Ray and loads the data, and is not counted."""
-    clock, module = Clock(system == "flower"), {"loop": "sampled"}.get(system, f"sampled_{system}")
-    case = importlib.import_module("whole").Case(
-        model, int(rounds) + clock.warm_up, data, int(seed)
-    )
-    torch.optim.SGD(sampled.load(case).model.parameters())  # This imports the compiler.
-    report = importlib.import_module(module).run(case, clock)
-    print(f"\n{MARKER}{json.dumps(report | {'seconds': clock.seconds(), 'peak_gb': peak_gb()})}")
+    clock = Clock(warm_up=int(system == "flower"))
+    values = json.loads(fields)
+    values["rounds"] += clock.warm_up
+    case = importlib.import_module("whole").Case(**values)  # Flower's actor must find this class.
+    model = sampled.load(case).model
+    torch.optim.SGD(model.parameters())  # This imports the compiler.
+    if system in TUNED_LOOPS:
+        whole_models.use_channels_last(model, bfloat16=TUNED_LOOPS[system])
+    script = f"sampled_{system}" if system in ("pfl", "flower") else "sampled"
+    report = importlib.import_module(script).run(case, clock)
+    clock.stop()
+    finish({"peak_gb": peak_gb(), **report, "seconds": clock.seconds})
 
 
 if __name__ == "__main__":
