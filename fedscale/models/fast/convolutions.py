@@ -21,7 +21,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from fedscale.models.fast import fourier, onednn, processor
-from fedscale.models.fast.layouts import to_layout
+from fedscale.models.fast.layouts import to_layout, with_gradient_in
 
 MAX_POSITIONS_PER_CHANNEL = 0.5
 """A convolution runs as a matrix product if the batch has few output positions.
@@ -82,7 +82,8 @@ def max_pool2d(x: Tensor, *args: Any, **kwargs: Any) -> Tensor | None:
         rows = torch.maximum(x[:, :, 0::2], x[:, :, 1::2])
         return torch.maximum(rows[..., 0::2], rows[..., 1::2])
     # PyTorch's kernel is vectorized only for the channels-last layout.
-    return F.max_pool2d(to_layout(x, torch.channels_last), *args, **kwargs)
+    pooled = F.max_pool2d(to_layout(x, torch.channels_last), *args, **kwargs)
+    return with_gradient_in(pooled, torch.channels_last)
 
 
 def is_ordinary(tensor: Tensor) -> bool:

@@ -12,7 +12,8 @@ from torch import Tensor
 
 def is_channels_last(images: Tensor) -> bool:
     """Return whether the strides are those of the channels-last layout, or of a slice of it."""
-    return images.stride(1) == 1 and images.stride(3) >= images.shape[1]
+    sample, channel, row, column = images.stride()
+    return channel == 1 and images.shape[1] <= column <= row <= sample
 
 
 def layout_of(*tensors: Tensor) -> torch.memory_format:
@@ -21,23 +22,29 @@ def layout_of(*tensors: Tensor) -> torch.memory_format:
 
 
 def to_layout(images: Tensor, layout: torch.memory_format) -> Tensor:
-    """Return images in a layout; `contiguous` alone would keep a single channel's strides.
-
-    A hook converts the gradient back to the layout that the images had. Otherwise, the backward
-    pass of the preceding layer would mix the two layouts, which is slow.
-    """
+    """Return images in a layout; `contiguous` alone would keep a single channel's strides."""
     original = layout_of(images)
     if original == layout:
         return images.contiguous(memory_format=layout)
-
-    def restore_layout(grad: Tensor | None) -> Tensor | None:
-        return None if grad is None else grad.contiguous(memory_format=original)
-
     if layout == torch.channels_last:  # vmap cannot clone to this layout, but it can permute.
         pixels = images.permute(0, 2, 3, 1).clone(memory_format=torch.contiguous_format)
         converted = pixels.permute(0, 3, 1, 2)
     else:
         converted = images.clone(memory_format=layout)
-    if converted.requires_grad:
-        converted.register_hook(restore_layout)
-    return converted
+    return with_gradient_in(converted, original)
+
+
+def with_gradient_in(images: Tensor, layout: torch.memory_format) -> Tensor:
+    """Return `images`, whose gradient will be converted to the layout of the preceding layer.
+
+    A backward pass that mixes the two layouts is slow.
+    """
+
+    def convert(grad: Tensor | None) -> Tensor | None:
+        if grad is None or layout_of(grad) == layout:
+            return grad
+        return to_layout(grad, layout)
+
+    if images.requires_grad:
+        images.register_hook(convert)
+    return images

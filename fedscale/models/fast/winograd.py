@@ -104,13 +104,13 @@ def backward(
     image_grad = _TiledResult(images, images.shape, tile)
     flipping_transform = matrices.kernel.flip(1)
     filters = _transform_weight(weight, flipping_transform)
-    filter_grads = torch.zeros_like(filters)
+    filter_grads = torch.empty_like(filters)
     grad_padding = [2 - pixels for pixels in padding]
-    for block in image_grad.blocks():
+    for index, block in enumerate(image_grad.blocks()):
         dy = image_grad.transform(grad, block, grad_padding, matrices.inputs)
         image_grad.write(block, torch.bmm(dy, filters))
         x = image_grad.transform(images, block, (0, 0), matrices.outputs)
-        filter_grads.baddbmm_(dy.mT, x)
+        filter_grads.baddbmm_(dy.mT, x, beta=1 if index else 0)  # 0 ignores the empty memory.
     weight_grad = filter_grads.flatten(1).T @ flipping_transform
     return image_grad.images(), weight_grad.view(weight.shape)
 

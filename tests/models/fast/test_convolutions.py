@@ -1,6 +1,7 @@
 """The faster convolutions and pooling layers, compared with PyTorch's in float64."""
 
 import copy
+import itertools
 
 import numpy as np
 import pytest
@@ -11,6 +12,7 @@ from torch.utils.checkpoint import checkpoint
 
 from fedscale.models.fast import convolutions, layers, onednn, processor, winograd
 from fedscale.models.fast.kernels import Kernels
+from fedscale.models.fast.layouts import layout_of
 
 LAYOUTS = torch.contiguous_format, torch.channels_last
 
@@ -190,3 +192,9 @@ def test_narrow_strided_layers_get_the_default_layout(kind):
     with Kernels({}):
         results = output_and_gradients(layer, images.clone(memory_format=torch.channels_last))
     torch.testing.assert_close(results, output_and_gradients(layer, images), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("order", [*itertools.permutations(range(4))])
+def test_the_layout_of_permuted_images_is_that_of_pytorchs_result(order):
+    images, weight = torch.randn(4, 4, 4, 4).permute(order), torch.randn(4, 4, 3, 3)
+    assert F.conv2d(images, weight).is_contiguous(memory_format=layout_of(images, weight))
