@@ -41,10 +41,12 @@ from fedscale.models.passes import BatchSlice
 
 MIN_WEIGHTS_TOGETHER = 2**12
 """The fewest weights for which clients run together. Smaller models train as quickly with vmap."""
-MIN_WEIGHTS_ALONE = 2**19
+MIN_WEIGHTS_ALONE = 2**18
 """The fewest weights for which clients run alone, because batching them would gain nothing."""
-MIN_ACTIVATIONS_ALONE = 2**14
-"""The fewest activations per sample for which a convolutional network runs alone.
+MIN_ACTIVATIONS_ALONE = 2**16
+"""The fewest activations per sample for which they run alone, for the same reason."""
+MIN_ACTIVATIONS_ALONE_IN_GREY = 2**14
+"""That limit for a network with two-dimensional convolutions.
 
 vmap turns the clients' convolutions into one grouped convolution, which is slower from this size.
 """
@@ -121,15 +123,12 @@ class DirectPasses:
         network: Network = learner.network
         if learner.device.type != "cpu" or network._lora_prefixes:
             return None
-        num_weights = sum(weight.numel() for weight in network._tuned_weights.values())
         # `uncut_batches` means that a batch cannot be split or padded, because its samples may
         # interact. It is set for every model whose buffers change in training, as BatchNorm's do.
         can_run_together = findings.only_linear and not learner.uncut_batches
-        if can_run_together and num_weights >= MIN_WEIGHTS_TOGETHER:
+        if can_run_together and _count_tuned_weights(network) >= MIN_WEIGHTS_TOGETHER:
             return cls(learner, together=True)
-        if num_weights >= MIN_WEIGHTS_ALONE or _convolves_faster_alone(network):
-            return cls(learner, together=False)
-        return None
+        return cls(learner, together=False) if runs_faster_alone(network) else None
 
     def sgd_steps(
         self,
@@ -383,16 +382,19 @@ def _add_weight_gradient(total: Tensor, grad: Tensor, x: Tensor, scale: float) -
         total.baddbmm_(grad.mT.to(total.dtype), x.to(total.dtype), alpha=scale)
 
 
-def _convolves_faster_alone(network: Network) -> bool:
-    """Return whether a model has convolutions that run faster client by client than with vmap."""
+def runs_faster_alone(network: Network) -> bool:
+    """Return whether a CPU runs a model faster client by client than with vmap."""
+    if _count_tuned_weights(network) >= MIN_WEIGHTS_ALONE:
+        return True
     channels = {layer.in_channels for layer in network.convolutions}
-    if not channels:
-        return False
-    activations = network._activations_per_sample
-    has_colour_input = 3 in channels
-    if has_colour_input:
-        return activations >= MIN_ACTIVATIONS_ALONE_IN_COLOUR
-    return activations >= MIN_ACTIVATIONS_ALONE
+    limit = MIN_ACTIVATIONS_ALONE
+    if channels:
+        limit = MIN_ACTIVATIONS_ALONE_IN_COLOUR if 3 in channels else MIN_ACTIVATIONS_ALONE_IN_GREY
+    return network._activations_per_sample >= limit
+
+
+def _count_tuned_weights(network: Network) -> int:
+    return sum(weight.numel() for weight in network._tuned_weights.values())
 
 
 def _batches_by_block(batches: Iterator[Batch], block_size: int) -> Iterator[tuple[slice, Batch]]:

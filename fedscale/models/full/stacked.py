@@ -36,7 +36,7 @@ from fedscale.models.base import plain_path_reason
 from fedscale.models.client_axis import count_clients, zero_gradients
 from fedscale.models.fast import operators
 from fedscale.models.fast.compiled import CompiledPasses
-from fedscale.models.fast.direct import DirectPasses
+from fedscale.models.fast.direct import DirectPasses, runs_faster_alone
 from fedscale.models.fast.fused_sgd import FusedSGD
 from fedscale.models.fast.grouped import GroupedKernels
 from fedscale.models.fast.kernels import Kernels
@@ -122,7 +122,7 @@ class Stacked(Learner):
     # use the same module, so they must run one after the other.
     ahead = 0
 
-    # A model trains in one of five ways, which the constructor records in these attributes:
+    # A model trains in one of six ways, which the constructor records in these attributes:
     #
     #   way of training                     plain_reason  _direct  _uses_grouped_kernels  one_by_one
     #   the plain path                      a reason      None     unused                 True
@@ -130,11 +130,12 @@ class Stacked(Learner):
     #   vmap with faster CPU convolutions   ""            None     True                   False
     #   no vmap, batched linear layers      ""            set      False                  False
     #   no vmap, one client after another   ""            set      False                  True
+    #   the same with LoRA                  ""            None     False                  True
     plain_reason = ""  # Why the model takes the plain path.
     _direct: DirectPasses | None = None  # The object that computes gradients without vmap.
     _uses_grouped_kernels = False
     # With the setting `compile=true`, a worker later stores compiled passes here. They have the
-    # same methods as `_direct`, and take over the training on any of the four fast paths.
+    # same methods as `_direct`, and take over the training on any fast path.
     _compiled: DirectPasses | None = None
 
     def __init__(
@@ -386,10 +387,14 @@ class Stacked(Learner):
         """Train with `direct`, or with vmap if no direct passes are faster for this model."""
         self._direct = direct
         if direct is None:
-            # On a CPU, vmap gets faster convolutions, unless the model uses LoRA.
             network = self.network
-            has_cpu_kernels = self.device.type == "cpu" and not network._lora_prefixes
-            self._uses_grouped_kernels = has_cpu_kernels and bool(network.convolutions)
+            if self.device.type != "cpu":
+                return
+            if network._lora_prefixes:
+                # `DirectPasses` has no adapters, but `vmap_gradients` can loop over the clients.
+                self.one_by_one = bool(network.convolutions) and runs_faster_alone(network)
+            else:
+                self._uses_grouped_kernels = bool(network.convolutions)
             return
         # `direct.together` says that several clients share a forward pass, in which each trained
         # layer is a batched matrix product. This requires that all trained layers are linear. If
@@ -474,8 +479,10 @@ class Stacked(Learner):
         if self.plain_reason:
             return f"plain module ({self.plain_reason})"
         how = "grouped convolutions" if self._uses_grouped_kernels else "vmap"
-        if direct := self._direct:
-            how = "batched linear layers" if direct.together else "faster CPU kernels"
+        if self.one_by_one:
+            how = "faster CPU kernels"
+        elif self._direct:
+            how = "batched linear layers"
         if self.network._caches_features:
             return f"fast path with cached features and {how} (the frozen layers are stateless)"
         return f"fast path with {how} (it has no hooks, and only known layers and operations)"
@@ -701,8 +708,7 @@ class Stacked(Learner):
         # `run_clients` uses no vmap for a single client, or if the clients run one after the other.
         # `Kernels` has the faster operators for such a pass. It can also compute the gradients of
         # given `weights`, but gets none here, so that any gradients are left to autograd.
-        runs_directly_one_by_one = self._direct and self.one_by_one
-        if self._uses_grouped_kernels or runs_directly_one_by_one:
+        if self._uses_grouped_kernels or self.one_by_one:
             return Kernels(weights={})
         return None
 

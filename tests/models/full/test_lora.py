@@ -12,6 +12,9 @@ from torch import nn
 import fedscale as fs
 from fedscale.core.payload import DRAWS
 from fedscale.engine.problems import load_problem
+from fedscale.models.fast import direct
+from tests.models.full.test_direct import configure, convolutional
+from tests.support import tabular
 
 
 class Net(nn.Module):
@@ -110,3 +113,14 @@ def test_a_frozen_target_or_a_huge_rank_is_refused(options, message):
     keys = {"backbone.train": "lora", "data.clients": 2, **options}
     with pytest.raises(fs.ConfigError, match=message):
         fs.run(fs.preset("fedavg", backbone=module, data=(x, np.arange(40) % 2), **keys))
+
+
+@pytest.mark.slow_except("settings0")
+@pytest.mark.parametrize("settings", [{"lora.dropout": 0.3}, {"merge.name": "products"}])
+def test_a_large_cnn_trains_client_by_client_like_the_plain_path(settings, monkeypatch):
+    monkeypatch.setattr(direct, "MIN_ACTIVATIONS_ALONE_IN_GREY", 1)
+    config = configure(convolutional, **{"backbone.train": "lora"} | settings)
+    learner = config.backbone.learner(config, load_problem(config), "float32", "cpu")
+    assert learner.one_by_one and not learner.plain_reason
+    expected = fs.run(config.replace({"fast_paths": False}))
+    tabular.assert_close(fs.run(config).payload, expected.payload, 1e-5)
