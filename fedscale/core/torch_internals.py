@@ -171,6 +171,19 @@ def reset_parameters(layer: nn.Module) -> None:
         method()
 
 
+def replace_convolution(layer: nn.Conv2d, convolve: Callable[..., Tensor]) -> None:
+    """Make a layer call `convolve(input, weight, bias)`; without the name, nothing changes.
+
+    A replaced `forward` would keep using this layer's weights in a shallow copy, as MAML makes.
+    """
+    vars(layer).setdefault("_conv_forward", convolve)
+
+
+def default_convolution(layer: nn.Conv2d, x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
+    """Call the method that `replace_convolution` has replaced."""
+    return nn.Conv2d._conv_forward(layer, x, weight, bias)
+
+
 @_needed_to("recognize spectral normalization")
 def is_spectral_norm(parametrization: nn.Module) -> bool:
     """Return whether `parametrizations.spectral_norm` has added this parametrization."""

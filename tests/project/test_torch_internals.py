@@ -40,6 +40,14 @@ def hooked(shape, num_classes):
     return model
 
 
+def depthwise(shape, num_classes):
+    """Its hook selects the plain path, and its kernel is larger than the image."""
+    images = nn.Linear(shape[0], 16), nn.Unflatten(1, (4, 2, 2))
+    convolution = nn.Conv2d(4, 4, 3, padding=1, groups=4)
+    convolution.register_forward_hook(lambda layer, inputs, output: 2 * output)
+    return nn.Sequential(*images, convolution, nn.Flatten(), nn.Linear(16, num_classes))
+
+
 def spectral(shape, num_classes):
     return nn.Sequential(nn.utils.parametrizations.spectral_norm(nn.Linear(shape[0], num_classes)))
 
@@ -103,6 +111,7 @@ RUNS = {
     "perceptron": small,
     "normalized": lambda: small(backbone=normalized, **{"local.batch_size": 1000}),
     "hooked": lambda: small(backbone=hooked),
+    "depthwise": lambda: small(backbone=depthwise),
     "compiled": lambda: small(backbone=compiled),
     "momentum": lambda: small(algorithm=Plain(), **MOMENTUM),
     "clipped": lambda: small(algorithm=Plain(), optimizer="adam", **CLIPPED),
@@ -122,6 +131,7 @@ REPLACEABLE = {
     "_BatchNorm": "normalized",
     "_base": "private",
     "_compiled_call_impl": "compiled",
+    "_conv_forward": "depthwise",
     "_foreach_add": "momentum",
     "_foreach_add_": "momentum",
     "_foreach_copy_": "gossip",

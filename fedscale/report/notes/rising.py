@@ -115,9 +115,8 @@ def _has_significant_slope(
     if num_seeds > 1:
         slope_variance = max(slope_variance, slopes.var(ddof=1))
     standard_error = np.sqrt(slope_variance / num_seeds)
-    critical_value = special.stdtrit(
-        degrees_of_freedom, 1 - FALSE_ALARMS
-    )  # a quantile of Student's t
+    # `stdtrit` is the quantile function of Student's t distribution.
+    critical_value = special.stdtrit(degrees_of_freedom, 1 - FALSE_ALARMS)
     return bool(slope > critical_value * standard_error)
 
 

@@ -177,7 +177,14 @@ def test_a_deep_copy_uses_its_own_weights():
         nn.init.zeros_(parameter)
     images = torch.randn(3, 1, 8, 8)
     assert original(images).any() and not copied(images).any()
-    assert not layers.has_own_forward(copied[0])
+    assert not layers.has_own_forward(copied[1])
+
+
+def test_a_shallow_copy_with_other_parameters_uses_them():
+    """Libraries for meta-learning copy a layer this way."""
+    layer = copy.copy(accelerated(nn.Conv2d(4, 64, 3)))
+    layer._parameters = {name: 0 * value for name, value in layer._parameters.items()}
+    assert not layer(torch.randn(1, 4, 3, 3)).any()
 
 
 def test_a_trial_on_few_samples_notices_a_layer_with_the_faulty_kernel():

@@ -145,6 +145,14 @@ def test_operators_keep_their_options_dtypes_and_strides(calls):
     torch.testing.assert_close(results, expected, check_stride=True)
 
 
+def test_a_backward_pass_under_autocast_keeps_float32(calls):
+    images, weight = torch.randn(4, 16, 6, 6), torch.randn(16, 16, 3, 3)
+    loss = F.conv2d(images.requires_grad_(), weight.requires_grad_()).square().mean()
+    expected = torch.autograd.grad(loss, [images, weight], retain_graph=True)
+    with operators.replacing(chosen_operators()), torch.autocast("cpu", torch.bfloat16):
+        torch.testing.assert_close(torch.autograd.grad(loss, [images, weight]), expected)
+
+
 def test_errors_are_pytorchs_and_end_the_replacement(calls):
     expectation = pytest.raises(RuntimeError, match="cannot be multiplied")
     with expectation, operators.replacing(chosen_operators()):
