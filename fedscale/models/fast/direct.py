@@ -4,8 +4,8 @@ There are two variants, and `DirectPasses.choose` picks one from the model alone
 
 - Together: if a model trains only linear layers, one forward pass takes the batches of many
   clients, and each layer applies every client's weights to that client's samples.
-- Alone: other large models, and all but the smallest convolutional networks, run one client at a
-  time.
+- Alone: other models with many weights or activations, which include all but the smallest
+  convolutional networks, run one client at a time.
 
 `add_gradients` handles one training step. `_groups` divides the clients' mini-batches among forward
 passes, `_forward` and `_backward` run each pass, and the gradients are added to given tensors.
