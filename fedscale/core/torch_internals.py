@@ -179,6 +179,11 @@ def replace_convolution(layer: nn.Conv2d, convolve: Callable[..., Tensor]) -> No
     vars(layer).setdefault("_conv_forward", convolve)
 
 
+def restore_convolution(layer: nn.Module) -> None:
+    """Undo `replace_convolution`."""
+    vars(layer).pop("_conv_forward", None)
+
+
 def default_convolution(layer: nn.Conv2d, x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
     """Call the method that `replace_convolution` has replaced."""
     return nn.Conv2d._conv_forward(layer, x, weight, bias)
@@ -326,9 +331,20 @@ def wrapping_backward(wrapper: Callable[..., Any]) -> Iterator[Callable[..., Any
         autograd._engine_run_backward = original
 
 
+_current_dispatch_mode = _find("torch.utils._python_dispatch:_get_current_dispatch_mode")
+
+
 def can_intercept_operators() -> bool:
     """Return whether `intercepting_operators` works."""
     return _find("torch.utils._python_dispatch:TorchDispatchMode") is not None
+
+
+def may_observe_operators() -> bool:
+    """Return False only if it is known that no foreign mode, such as a FLOP counter, is active."""
+    if _current_dispatch_mode is None:
+        return True
+    mode = _current_dispatch_mode()
+    return mode is not None and type(mode).__module__ != __name__
 
 
 def intercepting_operators(call: Callable[..., Any]) -> AbstractContextManager[Any]:

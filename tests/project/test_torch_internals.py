@@ -138,6 +138,7 @@ REPLACEABLE = {
     "_foreach_mul_": "momentum",
     "_forward_hooks": "hooked",
     "_backward_pre_hooks": "fedrep",
+    "_get_current_dispatch_mode": "depthwise",
     "_global_backward_hooks": "perceptron",
     "_global_backward_pre_hooks": "perceptron",
     "_global_forward_hooks": "fedrep",

@@ -21,7 +21,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from fedscale.models.fast import fourier, onednn, processor
-from fedscale.models.fast.layouts import to_layout, with_gradient_in
+from fedscale.models.fast.layouts import layout_of, to_layout, with_gradient_in
 
 MAX_POSITIONS_PER_CHANNEL = 0.5
 """A convolution runs as a matrix product if the batch has few output positions.
@@ -61,12 +61,15 @@ def conv2d(
         return None
     if not (is_ordinary(x) and is_ordinary(weight) and weight.is_contiguous()):
         return None
+    if onednn.needs_channels_first(weight, options.stride):
+        return None  # A trial pass on a few samples must notice this layer.
+    x = _with_ordinary_gradient(x)
     if method == "depthwise":
         return _depthwise_on_small_maps(x, weight, bias, options)
     if method == "fourier":
-        return fourier.conv2d(x, weight, bias, options.padding)
-    if onednn.needs_channels_first(weight, options.stride):
-        return None  # A trial pass on a few samples must notice this layer.
+        if needs_exact_zeros(bias):
+            return None
+        return fourier.conv2d(x, _with_ordinary_gradient(weight), bias, options.padding)
     height, width = _output_size(x.shape, weight.shape, options)
     rows = linear(_patches(x, weight.shape[2:], options), weight, bias)
     return rows.view(len(x), height, width, -1).permute(0, 3, 1, 2)
@@ -93,6 +96,20 @@ def is_ordinary(tensor: Tensor) -> bool:
         return False
     # Within the transforms of `torch.func`, a tensor has no memory layout.
     return torch.func.debug_unwrap(tensor, recurse=False) is tensor
+
+
+def needs_exact_zeros(bias: Tensor | None) -> bool:
+    """Return whether a bias is all zero, as some initializations leave it until the first step.
+
+    On a black background, the output is then exactly zero, and a ReLU passes no gradient. The
+    rounding errors of a transformed convolution would let it pass, which would change the bias.
+    """
+    return bias is not None and not bias.any()
+
+
+def _with_ordinary_gradient(tensor: Tensor) -> Tensor:
+    """Return a view whose gradient has the tensor's layout, as that of `F.conv2d` would."""
+    return with_gradient_in(tensor.view_as(tensor), layout_of(tensor))
 
 
 @lru_cache(maxsize=1024)

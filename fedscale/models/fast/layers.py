@@ -12,7 +12,12 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from fedscale.core.torch_internals import default_convolution, replace_convolution
+from fedscale.core.torch_internals import (
+    default_convolution,
+    may_observe_operators,
+    replace_convolution,
+    restore_convolution,
+)
 from fedscale.models.fast import convolutions, onednn
 from fedscale.models.fast.layouts import layout_of, to_layout
 
@@ -25,6 +30,22 @@ def accelerate(module: nn.Module) -> None:
             replace_convolution(layer, partial(_convolve, layer))
         elif type(layer) is nn.MaxPool2d and not has_own_forward(layer):
             vars(layer)["forward"] = partial(_pool, layer)
+        else:
+            continue
+        vars(layer)["__prepare_scriptable__"] = partial(_restored, layer)
+
+
+def _restored(layer: nn.Module) -> nn.Module:
+    """Give a layer its own methods back, because TorchScript cannot compile the replacements."""
+    restore_convolution(layer)
+    if not has_own_forward(layer):
+        vars(layer).pop("forward", None)
+    return layer
+
+
+def _is_recorded() -> bool:
+    """Return whether a compiler or a counter of operations must see PyTorch's own operators."""
+    return torch.compiler.is_compiling() or torch.jit.is_tracing() or may_observe_operators()
 
 
 def has_own_forward(layer: nn.Module) -> bool:
@@ -35,7 +56,7 @@ def has_own_forward(layer: nn.Module) -> bool:
 
 def _convolve(layer: nn.Conv2d, images: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
     result = None
-    if layer.padding_mode == "zeros" and isinstance(images, Tensor):
+    if layer.padding_mode == "zeros" and isinstance(images, Tensor) and not _is_recorded():
         options = convolutions.Options(layer.stride, layer.padding, layer.dilation, layer.groups)
         result = convolutions.conv2d(images, weight, bias, options)
         if result is None and _has_slow_weight_gradient(layer, images, weight):
@@ -55,7 +76,8 @@ def _has_slow_weight_gradient(layer: nn.Conv2d, images: Tensor, weight: Tensor) 
 
 def _pool(layer: nn.MaxPool2d, input: Tensor) -> Tensor:
     options = layer.kernel_size, layer.stride, layer.padding, layer.dilation, layer.ceil_mode
-    result = None if layer.return_indices else convolutions.max_pool2d(input, *options)
+    is_replaced = not (layer.return_indices or _is_recorded())
+    result = convolutions.max_pool2d(input, *options) if is_replaced else None
     if result is None:
         output: Tensor = nn.MaxPool2d.forward(layer, input)
         return output

@@ -13,7 +13,8 @@ from torch import Tensor
 def is_channels_last(images: Tensor) -> bool:
     """Return whether the strides are those of the channels-last layout, or of a slice of it."""
     sample, channel, row, column = images.stride()
-    return channel == 1 and images.shape[1] <= column <= row <= sample
+    is_ordered = channel == 1 and images.shape[1] <= column <= row <= sample
+    return is_ordered and sample > 1  # PyTorch takes single values to have the default layout.
 
 
 def layout_of(*tensors: Tensor) -> torch.memory_format:
@@ -41,7 +42,7 @@ def with_gradient_in(images: Tensor, layout: torch.memory_format) -> Tensor:
     """
 
     def convert(grad: Tensor | None) -> Tensor | None:
-        if grad is None or layout_of(grad) == layout:
+        if grad is None or (layout == torch.channels_last and is_channels_last(grad)):
             return grad
         return to_layout(grad, layout)
 

@@ -31,6 +31,7 @@ from fedscale.core.torch_internals import (
     tree_map_only,
 )
 from fedscale.models.fast import processor, products, winograd
+from fedscale.models.fast.convolutions import needs_exact_zeros
 from fedscale.models.fast.layouts import layout_of
 
 Replacements = Mapping[str, Callable[..., Any]]
@@ -157,7 +158,7 @@ def _convolution(
     _: object, images: Tensor, weight: Tensor, bias: Tensor | None, *options: Any
 ) -> Tensor | None:
     tile = _winograd_tile(images, weight, options, backward=False)
-    if tile is None:
+    if tile is None or needs_exact_zeros(bias):
         return None
     _, padding, *_ = options
     output = winograd.forward(images, weight, padding, tile)

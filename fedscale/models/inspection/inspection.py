@@ -158,7 +158,9 @@ def _trace_prediction(
         # shape, for which it needs the real tensors. The stand-in of that tensor is the result.
         prediction = select_prediction(with_real_tensors(returned), shape)
         batched = (value for value in tensor_stand_ins(returned) if value._batched)
-        return next(value for value in batched if value._tensor is prediction)
+        stand_in = next(value for value in batched if value._tensor is prediction)
+        tracer.check_not_overwritten(stand_in)
+        return stand_in
     except UnknownModelError:
         raise
     except Exception:  # The model's code may do anything with a stand-in.

@@ -59,6 +59,11 @@ def _has_channels(x: Tensor, weight: Tensor, *_: object, **__: object) -> bool:
     return x.ndim == weight.ndim
 
 
+def _has_volumes(x: Tensor, *_: object, **__: object) -> bool:
+    """Reject images, which PyTorch cannot pool across channels in the channels-last layout."""
+    return x.ndim == 5
+
+
 def _first_size_is_batch(x: Tensor, *shape: object) -> bool:
     """Allow `view(-1, …)`; the caller rewrites `view(batch_size, …)` to this form."""
     return bool(unpacked(shape)[0] == -1)
@@ -110,7 +115,8 @@ JOINS = {"cat", "concat", "stack"}
 
 FUNCTIONS: dict[str, Rule] = {
     **dict.fromkeys((*ELEMENTWISE, *DROPOUTS, "interpolate"), _always),
-    **{f"{pool}{n}d": _always for pool in _POOLS.split() for n in (1, 2, 3)},
+    **{f"{pool}{n}d": _always for pool in _POOLS.split() for n in (1, 2)},
+    **{f"{pool}3d": _has_volumes for pool in _POOLS.split()},
     **dict.fromkeys(("sum", "mean", "amax", "softmax", "log_softmax", "squeeze"), _spares_batch),
     **dict.fromkeys(("conv1d", "conv2d", "conv3d"), _has_channels),
     **dict.fromkeys(RESHAPES, _first_size_is_batch),
@@ -145,6 +151,7 @@ NAMES: dict[int, str] = {
 
 DROPOUT_LAYERS = nn.Dropout, nn.Dropout1d, nn.Dropout2d, nn.Dropout3d
 BATCH_NORMS = nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d
+_POOLS_3D = nn.MaxPool3d, nn.AdaptiveMaxPool3d, nn.AvgPool3d, nn.AdaptiveAvgPool3d
 
 
 def _layers(names: str, rule: Rule) -> dict[type[nn.Module], Rule]:
@@ -155,6 +162,12 @@ def _layers(names: str, rule: Rule) -> dict[type[nn.Module], Rule]:
 def _spatial_layers(names: str, rule: Rule) -> dict[type[nn.Module], Rule]:
     """Give one rule to the 1d, 2d and 3d versions of these layers."""
     return {getattr(nn, f"{name}{n}d"): rule for name in names.split() for n in (1, 2, 3)}
+
+
+def _ordinary_pooling(layer: nn.Module, x: Tensor) -> bool:
+    """Return whether the layer returns no indices and, if it has three dimensions, gets volumes."""
+    is_3d = isinstance(layer, _POOLS_3D)
+    return not getattr(layer, "return_indices", False) and (not is_3d or _has_volumes(x))
 
 
 def _ordinary_embedding(layer: nn.Embedding, x: Tensor) -> bool:
@@ -175,8 +188,7 @@ LAYERS: dict[type[nn.Module], Rule] = {
     **_layers("Hardsigmoid Hardtanh Softplus Softsign LogSigmoid Sigmoid Tanh", _always),
     **_layers("Identity Upsample GroupNorm", _always),
     **_layers("Softmax LogSoftmax Unflatten", lambda layer, x: _spares_batch(x, layer.dim)),
-    **_spatial_layers("MaxPool AdaptiveMaxPool", lambda layer, x: not layer.return_indices),
-    **_spatial_layers("AvgPool AdaptiveAvgPool", _always),
+    **_spatial_layers("MaxPool AdaptiveMaxPool AvgPool AdaptiveAvgPool", _ordinary_pooling),
     **_spatial_layers("Conv ConvTranspose", lambda layer, x: _has_channels(x, layer.weight)),
     **dict.fromkeys(DROPOUT_LAYERS, _always),
     **dict.fromkeys(BATCH_NORMS, _has_moving_averages),

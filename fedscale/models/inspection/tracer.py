@@ -86,6 +86,8 @@ class Tracer:
         self.applies_dropout = False
         self.trains_only_linear = True
         self.modifies_input = False
+        self._results: list[TensorStandIn] = []
+        self._overwritten_ids: set[int] = set()  # the results that were changed through a view
 
     def unknown(self, what: str) -> UnknownModelError:
         """Return the error that says that the current function uses something unsupported."""
@@ -205,6 +207,8 @@ class Tracer:
         if in_place and not operands[0]._batched:
             raise self.unknown("an in-place operation on a weight or buffer")
         result = function(*real_args, **real_kwargs)
+        if name == "contiguous":  # In another memory layout, this would be a copy.
+            result = result.view_as(result)
         if has_batch and not _keeps_samples_apart(name, operands, result):
             raise self.unknown(f"{name} across samples")
         return self._wrap_result(result, operands, own_trained_ids=set(), in_place=in_place)
@@ -258,6 +262,8 @@ class Tracer:
         batched = [value._tensor for value in inputs if value._batched]
         if not isinstance(result, Tensor) or (batched and result.shape[:1] != batched[0].shape[:1]):
             raise self.unknown("an operation that changes dimension 0")
+        for value in inputs:
+            self.check_not_overwritten(value)
         # The result depends on the layer's own parameters and on all those behind its inputs.
         sources = frozenset(own_trained_ids).union(*(value._trained_sources for value in inputs))
         first_input = inputs[0]
@@ -265,7 +271,17 @@ class Tracer:
             self._record_in_place(first_input, result_is_trained=bool(sources))
         if not result.is_floating_point():  # No gradient passes through integers.
             sources = frozenset()
-        return TensorStandIn(self, result, batched=bool(batched), trained_sources=sources)
+        stand_in = TensorStandIn(self, result, batched=bool(batched), trained_sources=sources)
+        self._results.append(stand_in)
+        return stand_in
+
+    def check_not_overwritten(self, value: TensorStandIn) -> None:
+        """Reject the use of images that were changed through a view, or of such a view.
+
+        The fast paths store images channels-last, so that `view` and `flatten` give copies.
+        """
+        if id(value) in self._overwritten_ids:
+            raise self.unknown("an in-place operation on a view")
 
     def _record_in_place(self, target: TensorStandIn, result_is_trained: bool) -> None:
         """Record that an operation overwrites `target`, which may be the model's input.
@@ -284,6 +300,11 @@ class Tracer:
         if may_be_model_input:
             self.modifies_input = True
         target._modified = True
+        address = _address(target._tensor)
+        aliases = [value for value in self._results if _address(value._tensor) == address]
+        if any(value._tensor.ndim == 4 for value in aliases):
+            others = (value for value in aliases if value._tensor is not target._tensor)
+            self._overwritten_ids.update(map(id, others))
 
     # The user's own functions, which Python runs on stand-ins.
 

@@ -9,6 +9,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 from torch.utils.checkpoint import checkpoint
+from torch.utils.flop_counter import FlopCounterMode
 
 from fedscale.models.fast import convolutions, layers, onednn, processor, winograd
 from fedscale.models.fast.kernels import Kernels
@@ -94,6 +95,7 @@ CASES = {
     "much padding": ("depthwise", (3, 8, 2, 2), (8, 8, 3), {"padding": 3, "groups": 8}),
     "even kernel": ("depthwise", (3, 8, 2, 3), (8, 8, 6), {"padding": 2, "groups": 8}),
     "one channel": (None, (8, 1, 9, 9), (1, 8, 3), {}),
+    "single weights": (None, (8, 1, 9, 9), (1, 3, 1), {}),
     "groups": (None, (1, 8, 2, 2), (8, 64, 3), {"padding": 1, "groups": 2}),
 }
 
@@ -115,6 +117,8 @@ def test_a_layer_keeps_its_values_gradients_and_layout(case, layout):
     for kind in LAYOUTS:
         is_of_kind = layer(images).is_contiguous(memory_format=kind)
         assert results[0].is_contiguous(memory_format=kind) == is_of_kind
+    if layout == torch.contiguous_format:
+        assert all(grad.is_contiguous() for grad in results[1 : len(expected)])
 
 
 @pytest.mark.parametrize(
@@ -168,6 +172,30 @@ def test_an_accelerated_model_can_be_used_like_any_other(use):
         for network in (accelerated(model), model)
     ]
     torch.testing.assert_close(*gradients)
+
+
+def count_flops(model, images):
+    with FlopCounterMode(display=False) as counter:
+        model(images)
+    return torch.tensor(counter.get_total_flops())
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+@pytest.mark.parametrize(
+    "use",
+    [
+        count_flops,
+        lambda model, x: torch.jit.script(model)(x),
+        lambda model, x: torch.jit.trace(model, x)(x[:3]),
+        lambda model, x: torch.compile(model, backend="eager", fullgraph=True)(x),
+    ],
+    ids=["count", "script", "trace", "compile"],
+)
+def test_compilers_and_counters_see_pytorchs_own_operators(use):
+    model = nn.Sequential(nn.Conv2d(32, 32, 7, padding=3), nn.MaxPool2d(2))
+    images = torch.randn(16, 32, 8, 8)
+    assert torch.equal(use(accelerated(model), images), use(model, images))
 
 
 def test_a_deep_copy_uses_its_own_weights():

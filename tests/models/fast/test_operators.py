@@ -15,7 +15,7 @@ import fedscale as fs
 from fedscale.engine.problems import load_problem
 from fedscale.models import passes
 from fedscale.models.builtin.architectures import resnet
-from fedscale.models.fast import direct, operators, processor, products, winograd
+from fedscale.models.fast import direct, layers, operators, processor, products, winograd
 from tests.algorithms.examples import Plain
 from tests.models.full.test_direct import CLASSES, configure, convolutional, mlp
 from tests.support import tabular, torch_names
@@ -151,6 +151,62 @@ def test_a_backward_pass_under_autocast_keeps_float32(calls):
     expected = torch.autograd.grad(loss, [images, weight], retain_graph=True)
     with operators.replacing(chosen_operators()), torch.autocast("cpu", torch.bfloat16):
         torch.testing.assert_close(torch.autograd.grad(loss, [images, weight]), expected)
+
+
+@pytest.mark.parametrize("kernel", [3, 7])
+def test_a_black_background_gives_a_zero_bias_no_gradient(kernel, calls):
+    layer, images = nn.Conv2d(32, 32, kernel, padding=kernel // 2), torch.zeros(16, 32, 8, 8)
+    nn.init.zeros_(layer.bias)
+    images[..., :2, :2] = 1
+    expected = torch.autograd.grad(layer(images).relu().sum(), layer.bias)
+    layers.accelerate(layer)
+    with operators.replacing(chosen_operators()):
+        assert torch.equal(*torch.autograd.grad(layer(images).relu().sum(), layer.bias), *expected)
+
+
+class Images(nn.Module):
+    """It applies `function` to a convolution's output."""
+
+    def __init__(self, function):
+        super().__init__()
+        self.first, self.function = nn.Conv2d(1, 8, 3), function
+        self.head = nn.Linear(288, CLASSES)
+
+    def forward(self, x):
+        return self.head(self.function(self.first(x)).flatten(1))
+
+
+def through_view(x):
+    F.relu(x.view(x.size(0), -1), inplace=True)
+    return x
+
+
+def behind_view(x):
+    flat = x.flatten(1)
+    x *= 2
+    return flat
+
+
+def through_contiguous(x):
+    x.contiguous().relu_()
+    return x
+
+
+@pytest.mark.parametrize(
+    ("function", "reason"),
+    [
+        (through_view, "an in-place operation on a view"),
+        (behind_view, "an in-place operation on a view"),
+        (through_contiguous, "an in-place operation on a view"),
+        (lambda x: x.flatten(1).relu_(), ""),
+        (lambda x: F.max_pool3d(x, 1), "max_pool3d"),
+        (nn.AvgPool3d(1), "AvgPool3d"),
+    ],
+)
+def test_a_model_that_depends_on_the_memory_layout_takes_the_plain_path(function, reason):
+    config = configure(lambda: Images(function))
+    learner = config.backbone.learner(config, load_problem(config), "float32", "cpu")
+    assert reason in learner.plain_reason and bool(learner.plain_reason) == bool(reason)
 
 
 def test_errors_are_pytorchs_and_end_the_replacement(calls):
