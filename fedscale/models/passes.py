@@ -167,14 +167,12 @@ def score(
     """
     payload = Payload(payload)
     num_clients = count_clients(payload)
-    clients_share_passes = num_clients <= sharing
 
     def score_batch(batch: tuple[slice, slice]) -> tuple[slice, slice, Tensor, Tensor]:
         sample_slice, client_slice = batch
         y = labels[sample_slice].to(learner.device)
-        rows = payload if clients_share_passes else payload.at(client_slice)
-        # The logits have the shape (clients, samples, classes).
-        logits = learner.logits(rows, inputs[sample_slice].to(learner.device))
+        # `at` selects the clients' rows, and the logits have the shape (clients, samples, classes).
+        logits = learner.logits(payload.at(client_slice), inputs[sample_slice].to(learner.device))
         if keep is not None:
             keep[client_slice, sample_slice] = logits.to(keep)
         if _own_losses:
@@ -184,9 +182,6 @@ def score(
 
     batches = plan_evaluation_passes(len(labels), chunk, num_clients, sharing)
     scored = parallel_map(score_batch, batches, learner.device, ahead)
-    if clients_share_passes and 0 < len(labels) <= chunk:  # One pass has all the results.
-        ((_, _, scores, loss_sums),) = scored
-        return scores.contiguous().cpu(), (loss_sums / len(labels)).cpu()
     return collect_scores(scored, num_clients, len(labels), learner.device)
 
 

@@ -162,3 +162,14 @@ def test_spectral_norm_follows_only_the_weights(backbone, monkeypatch):
     before = {name: np.array(rows) for name, rows in run.payload().items()}
     after = tiny_run.finish(run).payload()
     assert not any(np.allclose(rows, after[name]) for name, rows in before.items())
+
+
+def test_images_of_bytes_are_normalized_and_convolved_under_vmap(vmap_passes):
+    def backbone():
+        images = nn.Conv2d(1, 4, 3), nn.PReLU(), nn.MaxPool2d(2)
+        return nn.Sequential(*images, nn.Flatten(), nn.Linear(36, 3))
+
+    rng = np.random.default_rng(0)
+    split = rng.integers(0, 256, (30, 8, 8), np.uint8), np.arange(30) % 3
+    fs.run(config(backbone, data=(split, split), **{"data.partition": "iid"}))
+    assert max(vmap_passes) == 4

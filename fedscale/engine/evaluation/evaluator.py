@@ -272,9 +272,8 @@ class Evaluator:
         """Return the clients' scores and losses, on their held-out samples or on the test set."""
         if self.held_out:
             # `held_out.report` asks for the single model of the client at each position in `ids`.
-            single_models = [models.at(slice(index, index + 1)) for index in range(len(models))]
-            client_models = [single_models[index] for index in model_indices]
-            return self.held_out.report(ids, lambda position: client_models[position])
+            model_slices = [slice(index, index + 1) for index in model_indices.tolist()]
+            return self.held_out.report(ids, lambda position: models.at(model_slices[position]))
         return self._global_test.report(ids, models, model_indices, self._measures_sites)
 
     def _latest_logs(self, ids: np.ndarray) -> dict[str, np.ndarray]:

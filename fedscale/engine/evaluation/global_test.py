@@ -221,11 +221,10 @@ class GlobalTestEvaluator:
         if self.tests.clients is None or samples is None:
             label_counts = self.context.client_stats["labels"][ids]  # (clients, classes)
             num_classes = label_counts.shape[1]
-            one_hot = np.eye(num_classes, dtype=np.float32).take(self.tests.classes, axis=0)
+            one_hot = np.eye(num_classes, dtype=np.float32)[self.tests.classes]
             # (models, samples) @ (samples, classes) sums each model's scores within each class.
             sums_by_class = scores @ one_hot
-            class_sizes = np.ones(len(one_hot), np.float32) @ one_hot  # faster than `sum(0)`
-            return score_on_local_labels(sums_by_class[model_indices], class_sizes, label_counts)
+            return score_on_local_labels(sums_by_class[model_indices], one_hot.sum(0), label_counts)
         if scores.dtype == bool:  # Counts are exact, so the faster sum gives the same result.
             return samples.mean(samples.own(scores))
         return score_on_local_samples(scores, model_indices, self.tests.clients, samples.clients)

@@ -90,11 +90,9 @@ class PerceptronPasses(DirectPasses):
     def logits(self, payload: Payload, inputs: Tensor) -> Tensor:
         """Run every client's model on one shared batch; return logits (clients, batch, …)."""
         num_clients = len(payload[self.layers[0].weight])
-        block_size = max(MIN_BLOCK_SAMPLES, BLOCK_VALUES // inputs.shape[1:].numel())
-        is_one_block = len(inputs) <= block_size  # This is usual for a client's own samples.
-        blocks = [inputs] if is_one_block else inputs.split(block_size)
+        block_size = max(MIN_BLOCK_SAMPLES, BLOCK_VALUES // inputs[0].numel())
         block_outputs = []
-        for block in blocks:
+        for block in inputs.split(block_size):
             # `x` is (samples, *extra, features), where the extra axes exist only if the model does
             # not flatten. All axes before the features become the rows of one matrix, and `shared`
             # repeats that matrix as (clients, rows, features).
@@ -102,8 +100,7 @@ class PerceptronPasses(DirectPasses):
             shared = x.reshape(1, -1, x.shape[-1]).expand(num_clients, -1, -1)
             block_outputs.append(self._activations(payload, shared)[-1])
         extra_axes = x.shape[1:-1]  # These are the same in every block.
-        outputs = block_outputs[0] if is_one_block else torch.cat(block_outputs, 1)
-        outputs = outputs.view(num_clients * len(inputs), *extra_axes, -1)
+        outputs = torch.cat(block_outputs, 1).view(num_clients * len(inputs), *extra_axes, -1)
         # `network.logits` converts the module's outputs to float32 logits, with one row per sample.
         return self.network.logits(outputs).unflatten(0, (num_clients, len(inputs)))
 

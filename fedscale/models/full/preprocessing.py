@@ -128,11 +128,7 @@ class InputTransform:
             shift = _image_shift(self.mean_image, std, x.shape[-2], x.shape[-1])
         if len(shift) > x.shape[-3]:  # One channel becomes three.
             return x / std - shift
-        if not x.is_contiguous():
-            return x.div_(std).sub_(shift)
-        # This kernel rounds in the same way, and reads the batch only once.
-        divisors, offsets = _per_pixel(std, shift, x.shape[-3:])
-        return torch.addcdiv(offsets, x, divisors, out=x)
+        return x.div_(std).sub_(shift)
 
     def unpack(self, x: Tensor) -> Any:
         """Return the tuple or dictionary of inputs that a batch holds, or `x` if it is only one."""
@@ -172,13 +168,6 @@ def _normalization(
 def _image_shift(mean_image: Tensor, std: Tensor, height: int, width: int) -> Tensor:
     """Return the offset that centers images after their division by `std`, on its device."""
     return (_resized(mean_image.to(std.device), (height, width)) / std).contiguous()
-
-
-@lru_cache(maxsize=16)
-@torch.inference_mode(mode=False)
-def _per_pixel(std: Tensor, shift: Tensor, shape: tuple[int, ...]) -> tuple[Tensor, Tensor]:
-    """Return `std` and `-shift` in an image's shape; `addcdiv` is not vectorized for scalars."""
-    return std.expand(shape).contiguous(), shift.neg().expand(shape).contiguous()
 
 
 def _resized(x: Tensor, size: tuple[int, int]) -> Tensor:
