@@ -4,6 +4,8 @@ Command: python benchmarks/clustering.py [--against CHECKOUT] [--devices N]
 
 The time is that of a whole run without cycles, on the bundled Fashion-MNIST images and the paper's
 link probability. Each checkout has its own process with one thread, and they take turns.
+
+With version 0.12 on a 2.0 GHz Xeon, 300 devices took 5.8 CPU seconds.
 """
 
 from __future__ import annotations

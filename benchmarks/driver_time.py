@@ -10,7 +10,7 @@ The simulation replays the measured times in order: a worker whose run has ended
 driver has served it. It omits the growth of Ray Tune's own work with the number of workers.
 
 With version 0.9 on 2 cores of a 2.0 GHz Xeon, the serial time was 0.044 s per run, and at most
-0.7 s at once.
+0.7 s at once. In the simulation, runs of 20 s then kept 256 workers 99 % busy.
 """
 
 from __future__ import annotations

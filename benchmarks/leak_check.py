@@ -5,8 +5,8 @@ python benchmarks/leak_check.py [--memory]
 Times are CPU seconds. Memory is the peak of Python's and NumPy's allocations, which leaves out what
 Arrow allocates while it parses a file.
 
-On a 2.0 GHz Xeon, the check adds 2 % to the time of loading a million rows from CSV, 6 % for
-Parquet and 8 % for .npz. It adds at most 6 % to the memory.
+On an AMD EPYC, the check adds 2 % to the time of loading a million rows from CSV, 5 % for Parquet
+and 6 % for .npz. It adds at most 7 % to the memory.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ batches and optimizers of SSD-FL's table I, with fewer steps. Its time is that o
 train, including their mixing and checks. It is also compared with a PyTorch loop, in the default
 layout (`loop`) and channels-last (`nhwc`). Each system has its own process with one thread, and
 they take turns.
+
+With version 0.9 on a 2.0 GHz Xeon, `cnn` took 0.85 of the loop's time and 1.11 of that of `nhwc`,
+with 1.7 GB against 1.4. A run of `example` needs 1.2 GB.
 """
 
 from __future__ import annotations

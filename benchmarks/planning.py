@@ -5,6 +5,8 @@ Command: python benchmarks/planning.py [--runs 10000] [--beside OTHER/.venv/bin/
 Each measurement is a process of its own, and the installations take turns. `plan` builds and
 validates the runs, and `dry run` is the whole preview without its timed training steps. Exits with
 1 if the installations plan other run IDs.
+
+On an AMD EPYC, `--runs 100000` took 30 CPU seconds and 0.7 GB.
 """
 
 from __future__ import annotations

@@ -8,8 +8,9 @@ its time excludes the imports. `plan` is a dry run in an empty folder, and `resu
 whole command without its report. `watch` is one refresh after 32 further runs have started.
 `--against` takes turns with another release, except for the table `final`.
 
-With 10,000 runs on a 2.0 GHz Xeon, the table `final` costs about as much as `fs.load`, and `watch`
-half as much. docs/results/performance.md has the other steps.
+docs/results/performance.md has the times for 10,000 runs. The table `final` costs as much as
+`fs.load`, and `list` and `watch` half as much. With version 0.12 on a busy 2.0 GHz Xeon, ten times
+the runs took 8 to 12 times as long, and up to 3.7 GB.
 """
 
 from __future__ import annotations

@@ -55,7 +55,7 @@ class ColumnChart:
 
 
 CHARTS = (
-    ColumnChart("performance", "Step over the loop's", "time per step over a plain loop's", 1),
+    ColumnChart("performance", "Time over the loop's", "CPU time over a plain loop's", 1),
     ColumnChart("pfllib", "Difference", "accuracy minus PFLlib's (points)", 0),
 )
 
