@@ -110,7 +110,8 @@ def test_checking_an_own_file_refers_to_data_show(fedscale, tmp_path):
     file.write_text("size,label\n1,a\n")
     status, _, [error] = fedscale("check", str(file))
     assert status == 2
-    assert error.endswith(f"to check your own files, run `fedscale data show {file}`")
+    assert "to check your own files, run `" in error
+    assert error.endswith(f"fedscale data show {file}`")  # The program may have a path.
 
 
 # check
