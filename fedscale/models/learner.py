@@ -89,9 +89,11 @@ class Learner:
         """Return how clients are trained and why, for `--dry-run`."""
         return "the backbone's own training code"
 
-    def _faster_operators(self, batch_size: int) -> operators.Replacements:
+    def _faster_operators(
+        self, batch_size: int, *, in_hook: bool = False
+    ) -> operators.Replacements:
         """Return the operators with which batches of this size train and are evaluated."""
-        return {}
+        return operators.NONE
 
     def _keeps_pixels(self, images: np.ndarray) -> bool:
         """Return whether augmentation may crop and flip the result of `self.inputs(images)`.
@@ -327,6 +329,10 @@ class Learner:
         return (self.task.losses(logits, labels).double() * weights).sum(1)
 
 
-def faster_operators(learner: object, batch_size: int) -> operators.Replacements:
+def faster_operators(
+    learner: object, batch_size: int, *, in_hook: bool = False
+) -> operators.Replacements:
     """Return the operators for batches of this size. A custom learner need not be a `Learner`."""
-    return learner._faster_operators(batch_size) if isinstance(learner, Learner) else {}
+    if not isinstance(learner, Learner):
+        return operators.NONE
+    return learner._faster_operators(batch_size, in_hook=in_hook)

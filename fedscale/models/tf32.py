@@ -31,9 +31,12 @@ def disable_for_cudnn() -> None:
 def tf32_scope(enabled: bool) -> Iterator[None]:
     """Let a GPU use TF32 in the `with` block, or else force full float32, whatever was set."""
     on_gpu = dict.fromkeys(_GPU_OPERATIONS, "tf32" if enabled else "ieee")
-    with preserved_precisions():
+    before = _precisions()
+    try:
         _set_precisions(on_gpu | dict.fromkeys(_CPU_OPERATIONS, "ieee"))
         yield
+    finally:
+        _set_precisions(before)  # Even if these are unchanged, the older flags may not be.
 
 
 @contextmanager

@@ -167,8 +167,9 @@ class HookCaller:
     def _faster_operators(self, hook: str) -> operators.Replacements:
         """Return the replacements for a hook. Only one that trains gains more than they cost."""
         if hook != "client_update":
-            return {}
-        return faster_operators(self._models.factory.learner, self.config.local.batch_size)
+            return operators.NONE
+        learner = self._models.factory.learner
+        return faster_operators(learner, self.config.local.batch_size, in_hook=True)
 
     def call(self, hook: str, party: Party, client_id: int, *arguments: Any) -> Any:
         """Return `algorithm.<hook>(party, *arguments)`, in a session of its own if none is open.

@@ -103,9 +103,11 @@ class Cnn(Learner):
             return f"plain module ({self.plain_reason})"
         return "fast path with grouped convolutions (the model is built in)"
 
-    def _faster_operators(self, batch_size: int) -> operators.Replacements:
+    def _faster_operators(
+        self, batch_size: int, *, in_hook: bool = False
+    ) -> operators.Replacements:
         if self.device.type != "cpu" or self.plain_reason:
-            return {}
+            return operators.NONE
         # No layers are given, because a client's rounding must not depend on who shares its pass.
         return operators.choose([], batch_size, bfloat16=self.half)
 

@@ -1,12 +1,13 @@
 """Convolve and pool on a CPU with methods that are faster than PyTorch's for some shapes.
 
 The methods consist of ordinary differentiable operators. oneDNN is the library behind PyTorch's own
-convolutions, and is slow in three cases, each of which has a method here:
+convolutions, and is slow in four cases, each of which has a method here:
 
 - A large kernel needs far fewer operations in the Fourier domain.
 - With many weights and few pixels, oneDNN spends most of its time reordering the weights. The
   convolution then runs as a linear layer that is applied to every patch of the images.
 - If a depthwise kernel is larger than the image, oneDNN loops over the channels.
+- In bfloat16, it has a fast weight gradient only for depthwise kernels of 3 × 3 without a stride.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from fedscale.models.fast import fourier, onednn, processor
+from fedscale.models.fast import fourier, onednn, operators, processor
 from fedscale.models.fast.layouts import layout_of, to_layout, with_gradient_in
 
 MAX_POSITIONS_PER_CHANNEL = 0.5
@@ -53,9 +54,10 @@ def conv2d(
     if not all(type(option) is tuple and len(option) == 2 for option in options[:3]):
         return None
     is_float32 = x.dtype == weight.dtype == torch.float32 and not torch.is_autocast_enabled("cpu")
-    # The Fourier method's many small products run in MKL.
-    may_transform = is_float32 and not processor.has_slow_mkl()
-    method = _choose_method(x.shape, weight.shape, options, may_transform)
+    has_fast_products = not processor.has_slow_mkl() or operators.active().onednn
+    may_transform = is_float32 and has_fast_products
+    trains_in_bfloat16 = torch.is_grad_enabled() and _autocasts_to_bfloat16(weight)
+    method = _choose_method(x.shape, weight.shape, options, may_transform, trains_in_bfloat16)
     # The code that counts FLOPs turns oneDNN (`mkldnn`) off. It needs the ordinary convolution.
     if method is None or not torch.backends.mkldnn.enabled:
         return None
@@ -66,8 +68,10 @@ def conv2d(
     x = _with_ordinary_gradient(x)
     if method == "depthwise":
         return _depthwise_on_small_maps(x, weight, bias, options)
+    if method == "depthwise in float32":
+        return _depthwise_in_float32(x, weight, bias, options)
     if method == "fourier":
-        if needs_exact_zeros(bias):
+        if operators.needs_exact_zeros(bias):
             return None
         return fourier.conv2d(x, _with_ordinary_gradient(weight), bias, options.padding)
     height, width = _output_size(x.shape, weight.shape, options)
@@ -98,13 +102,9 @@ def is_ordinary(tensor: Tensor) -> bool:
     return torch.func.debug_unwrap(tensor, recurse=False) is tensor
 
 
-def needs_exact_zeros(bias: Tensor | None) -> bool:
-    """Return whether a bias is all zero, as some initializations leave it until the first step.
-
-    On a black background, the output is then exactly zero, and a ReLU passes no gradient. The
-    rounding errors of a transformed convolution would let it pass, which would change the bias.
-    """
-    return bias is not None and not bias.any()
+def _autocasts_to_bfloat16(weight: Tensor) -> bool:
+    is_cast = weight.dtype == torch.float32 and torch.is_autocast_enabled("cpu")
+    return is_cast and torch.get_autocast_dtype("cpu") == torch.bfloat16
 
 
 def _with_ordinary_gradient(tensor: Tensor) -> Tensor:
@@ -114,8 +114,12 @@ def _with_ordinary_gradient(tensor: Tensor) -> Tensor:
 
 @lru_cache(maxsize=1024)
 def _choose_method(
-    images: torch.Size, weight: torch.Size, options: Options, may_transform: bool
-) -> Literal["fourier", "patches", "depthwise"] | None:
+    images: torch.Size,
+    weight: torch.Size,
+    options: Options,
+    may_transform: bool,
+    trains_in_bfloat16: bool,
+) -> Literal["fourier", "patches", "depthwise", "depthwise in float32"] | None:
     """Return the method for these shapes, or None if PyTorch should compute or reject them."""
     if len(images) != 4 or len(weight) != 4:
         return None
@@ -126,6 +130,9 @@ def _choose_method(
         return None
     if options.groups > 1:
         is_depthwise = channels_per_group == 1 and options.dilation == (1, 1)
+        is_simple = max(kernel_size) <= 3 and options.stride == (1, 1)
+        if is_depthwise and trains_in_bfloat16 and not is_simple:
+            return "depthwise in float32"
         exceeds_image = any(map(operator.gt, kernel_size, image_size))
         return "depthwise" if is_depthwise and exceeds_image else None
     can_transform = may_transform and options.stride == options.dilation == (1, 1)
@@ -166,6 +173,18 @@ def _depthwise_on_small_maps(
     vertical, horizontal = margins
     padded = F.pad(to_layout(x, torch.channels_last), (horizontal, horizontal, vertical, vertical))
     return F.conv2d(padded, weight, bias, options.stride, groups=options.groups)
+
+
+def _depthwise_in_float32(
+    x: Tensor, weight: Tensor, bias: Tensor | None, options: Options
+) -> Tensor:
+    """Leave autocast for the convolution, and round its result as autocast would."""
+    with torch.autocast("cpu", enabled=False):
+        x = to_layout(x.float(), torch.channels_last)
+        result = conv2d(x, weight, bias, options)
+        if result is None:
+            result = F.conv2d(x, weight, bias, *options)
+    return result.bfloat16()
 
 
 def _halves_images(

@@ -5,11 +5,12 @@ also covers backward passes, and a model or a training loop notices only other r
 There are three sets of replacements, each for one kind of processor:
 
 - With AVX2, convolutions with 3 × 3 kernels use Winograd's algorithm.
-- Where MKL is slow, large products go to oneDNN.
+- Where MKL is slow, they do too, all float32 products go to oneDNN, and attention runs in blocks.
 - Without bfloat16 instructions, float32 kernels compute the results of bfloat16 operators.
 
 Every operator then passes through Python, even if it is not replaced. `choose` therefore returns no
-replacements for a model whose layers are too small to gain.
+replacements for a model whose layers are too small to gain. A model that gains only from oneDNN's
+products avoids that cost, because PyTorch's flag for them can stay set for a whole block.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -30,16 +32,34 @@ from fedscale.core.torch_internals import (
     intercepting_operators,
     tree_map_only,
 )
-from fedscale.models.fast import processor, products, winograd
-from fedscale.models.fast.convolutions import needs_exact_zeros
+from fedscale.models.fast import attention, fourier, processor, products, winograd
 from fedscale.models.fast.layouts import layout_of
 
-Replacements = Mapping[str, Callable[..., Any]]
+KernelTable = Mapping[str, Callable[..., Any]]
 """For an operator's name, a function that takes its arguments, or declines by returning None."""
 
 MIN_SAVING_PER_LAYER = 2**23
-"""The multiplications that a forward pass must save per layer. Intercepting the operators of one
-layer in a training step costs about half as much as three times this number."""
+"""The multiplications that a forward pass must save per layer, on average. On an AMD Zen 3,
+intercepting the operators of a training step costs about half of this saving."""
+INTERCEPTION_FACTOR = 2
+"""How much more it must save to intercept operators where oneDNN multiplies, and is faster."""
+_UNFUSED_RECURRENT = nn.GRU, nn.RNN
+"""The layers that call PyTorch's operators at each time step. An LSTM is one operator of oneDNN."""
+
+
+@dataclass(frozen=True)
+class Replacements:
+    """The kernels that replace operators, and whether oneDNN computes the float32 products."""
+
+    kernels: KernelTable = field(default_factory=dict)
+    onednn: bool = False
+
+    def __bool__(self) -> bool:
+        """Return whether anything is replaced."""
+        return bool(self.kernels) or self.onednn
+
+
+NONE = Replacements()
 
 
 class LayerCall(NamedTuple):
@@ -54,23 +74,50 @@ class LayerCall(NamedTuple):
         first, *others = self.output_shape or (1,)
         return first * batch_size // self.samples, *others
 
+    @property
+    def steps(self) -> int:
+        """The number of ordinary layers that run as many operators as this call."""
+        if not isinstance(self.layer, _UNFUSED_RECURRENT):
+            return 1
+        length = self.output_shape[-2 if self.layer.batch_first else 0]
+        return length * len(self.layer.all_weights)
 
-def choose(calls: Sequence[LayerCall], batch_size: int, *, bfloat16: bool) -> Replacements:
-    """Return the replacements that speed up a model with these layers on this CPU."""
+
+def choose(
+    calls: Sequence[LayerCall],
+    batch_size: int,
+    *,
+    bfloat16: bool,
+    has_attention: bool = False,
+    in_hook: bool = False,
+) -> Replacements:
+    """Return the replacements that speed up a model with these layers on this CPU.
+
+    With `in_hook`, they are for a user's training loop, which must not see a changed global flag.
+    """
+    if bfloat16 and not cpu_has_bfloat16():
+        return _IN_FLOAT32
     if bfloat16:
-        return {} if cpu_has_bfloat16() else _IN_FLOAT32
-    if products.prefers_onednn():
-        replacements, saving_of = _WITH_ONEDNN, _onednn_saving
-    elif processor.has_avx2_only():
-        replacements, saving_of = _WITH_WINOGRAD, _winograd_saving
-    else:
-        return {}
-    saving = sum(saving_of(call.layer, call.shape_for(batch_size)) for call in calls)
-    return replacements if saving > MIN_SAVING_PER_LAYER * len(calls) else {}
+        return _WITH_ONEDNN if has_attention and products.can_use_onednn() else NONE
+
+    def saving(saving_of: Callable[[nn.Module, tuple[int, ...]], float]) -> float:
+        return sum(saving_of(call.layer, call.shape_for(batch_size)) for call in calls)
+
+    threshold = MIN_SAVING_PER_LAYER * sum(call.steps for call in calls)
+    if not products.can_use_onednn():
+        gains = processor.has_avx2_only() and saving(_winograd_saving) > threshold
+        return _WITH_WINOGRAD if gains else NONE
+    product_saving = saving(_product_saving) + saving(_fourier_saving)
+    # The flag alone would slow down PyTorch's fused attention.
+    must_intercept = has_attention or in_hook
+    intercepted_saving = saving(_winograd_saving) + (product_saving if must_intercept else 0)
+    if intercepted_saving > INTERCEPTION_FACTOR * threshold:
+        return _WITH_ONEDNN
+    return _ONLY_ONEDNN if product_saving > threshold and not must_intercept else NONE
 
 
 class _ThreadState(threading.local):
-    replacements: Replacements = {}  # noqa: RUF012
+    replacements: Replacements = NONE
 
 
 _this_thread = _ThreadState()
@@ -90,20 +137,29 @@ def replacing(replacements: Replacements) -> Iterator[None]:
         yield
         return
 
-    def call(operator: Any, args: Any, kwargs: dict[str, Any]) -> Any:
-        replacement = replacements.get(operator.__name__)
-        if replacement and all(_is_ordinary(arg) for arg in args if isinstance(arg, Tensor)):
-            result = replacement(operator, *args, **kwargs)
-            if result is not None:
-                return result
-        return operator(*args, **kwargs)
-
     _this_thread.replacements = replacements
     try:
-        with intercepting_operators(call):
+        with _intercepting(replacements) if replacements.kernels else products.in_onednn:
             yield
     finally:
-        _this_thread.replacements = {}
+        _this_thread.replacements = NONE
+
+
+def _intercepting(replacements: Replacements) -> AbstractContextManager[Any]:
+    # Every operator runs with the flag. Otherwise, its rounding would depend on whether another
+    # thread has set the flag at that moment.
+    library = products.in_onednn if replacements.onednn else nullcontext()
+
+    def call(operator: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+        kernel = replacements.kernels.get(operator.__name__)
+        with library:
+            if kernel and all(_is_ordinary(arg) for arg in args if isinstance(arg, Tensor)):
+                result = kernel(operator, *args, **kwargs)
+                if result is not None:
+                    return result
+            return operator(*args, **kwargs)
+
+    return intercepting_operators(call)
 
 
 def _is_ordinary(tensor: Tensor) -> bool:
@@ -113,6 +169,15 @@ def _is_ordinary(tensor: Tensor) -> bool:
 
 def _are_float32(*tensors: Tensor) -> bool:
     return all(tensor.dtype == torch.float32 for tensor in tensors)
+
+
+def needs_exact_zeros(bias: Tensor | None) -> bool:
+    """Return whether a bias is all zero, as some initializations leave it until the first step.
+
+    On a black background, the output is then exactly zero, and a ReLU passes no gradient. The
+    rounding errors of a transformed convolution would let it pass, which would change the bias.
+    """
+    return bias is not None and not bias.any()
 
 
 # Winograd's algorithm
@@ -180,58 +245,56 @@ def _convolution_backward(
     return image_grad.contiguous(memory_format=layout), weight_grad, bias_grad
 
 
-_WITH_WINOGRAD: Replacements = {
-    "convolution.default": _convolution,
-    "convolution_backward.default": _convolution_backward,
+_WITH_WINOGRAD = Replacements(
+    {"convolution.default": _convolution, "convolution_backward.default": _convolution_backward}
+)
+
+
+# Attention
+
+
+def _attention(kernel: Callable[..., Any], _: object, *args: Any, **kwargs: Any) -> Any:
+    is_supported = args[0].dtype in (torch.float32, torch.bfloat16)
+    return kernel(*args, **kwargs) if is_supported else None
+
+
+_FUSED_ATTENTION = "_scaled_dot_product_flash_attention_for_cpu"
+_ATTENTION: KernelTable = {
+    f"{_FUSED_ATTENTION}.default": partial(_attention, attention.forward),
+    f"{_FUSED_ATTENTION}_backward.default": partial(_attention, attention.backward),
 }
 
 
 # Products in oneDNN
 
 
-def _onednn_saving(layer: nn.Module, output_shape: tuple[int, ...]) -> float:
-    """Return half of a large linear layer's multiplications, since oneDNN is twice as fast."""
-    if not isinstance(layer, nn.Linear):
+def _product_saving(layer: nn.Module, output_shape: tuple[int, ...]) -> float:
+    """Return a layer's multiplications in large products, which would take twice as long in MKL."""
+    if not isinstance(layer, (nn.Linear, *_UNFUSED_RECURRENT)):
         return 0
-    sides = math.prod(output_shape[:-1]), layer.in_features, layer.out_features
-    return math.prod(sides) / 2 if products.is_large(*sides) else 0
+    rows = math.prod(output_shape[:-1])
+    shapes = [(rows, *weight.shape) for weight in layer.parameters() if weight.ndim == 2]
+    return sum(math.prod(sides) for sides in shapes if products.is_large(*sides))
 
 
-def _product(_: object, left: Tensor, right: Tensor) -> Tensor | None:
-    """Replace `mm` and `bmm`."""
-    if not _are_float32(left, right) or min(left.ndim, right.ndim) < 2 or not left.numel():
-        return None
-    *_, rows, inner = left.shape
-    shapes_match = right.shape[:-1] == (*left.shape[:-2], inner)
-    if not (shapes_match and products.is_large(rows, inner, right.shape[-1])):
-        return None
-    return products.onednn_product(left, right)
+def _fourier_saving(layer: nn.Module, output_shape: tuple[int, ...]) -> float:
+    """Return what a convolution saves in the Fourier domain, which needs fast products."""
+    if type(layer) is not nn.Conv2d or len(output_shape) != 4 or isinstance(layer.padding, str):
+        return 0
+    if {*layer.stride, *layer.dilation, layer.groups} != {1}:
+        return 0
+    batch, _, *output_size = output_shape
+    axes = zip(output_size, layer.kernel_size, layer.padding, strict=True)
+    image_size = [size + kernel - 1 - 2 * padding for size, kernel, padding in axes]
+    image_shape = torch.Size([layer.in_channels, *image_size])
+    if batch < fourier.min_batch(image_shape, layer.weight.shape, layer.padding):
+        return 0
+    direct = batch * math.prod(output_size) * layer.weight.numel()
+    return direct / 3
 
 
-def _added_product(
-    operator: Any, addend: Tensor, left: Tensor, right: Tensor, beta: float = 1, alpha: float = 1
-) -> Tensor | None:
-    """Replace `addmm` and `baddbmm`."""
-    product = _product(operator, left, right) if beta == alpha == 1 else None
-    return None if product is None else product.add_(addend)
-
-
-def _accumulated_product(
-    operator: Any, total: Tensor, left: Tensor, right: Tensor, beta: float = 1, alpha: float = 1
-) -> Tensor | None:
-    """Replace `addmm_` and `baddbmm_`."""
-    product = _product(operator, left, right) if beta == 1 else None
-    return None if product is None else total.add_(product, alpha=alpha)
-
-
-_WITH_ONEDNN: Replacements = {
-    "mm.default": _product,
-    "bmm.default": _product,
-    "addmm.default": _added_product,
-    "baddbmm.default": _added_product,
-    "addmm_.default": _accumulated_product,
-    "baddbmm_.default": _accumulated_product,
-}
+_ONLY_ONEDNN = Replacements(onednn=True)
+_WITH_ONEDNN = Replacements({**_WITH_WINOGRAD.kernels, **_ATTENTION}, onednn=True)
 
 
 # bfloat16 without its instructions
@@ -248,7 +311,7 @@ def _in_float32(operator: Any, *args: Any, **kwargs: Any) -> Any:
     return tree_map_only(Tensor, Tensor.bfloat16, operator(*args, **kwargs))
 
 
-_IN_FLOAT32: Replacements = {
-    f"{name}.default": _in_float32
-    for name in ("mm", "bmm", "addmm", "baddbmm", "convolution", "convolution_backward")
-}
+_SLOW_IN_BFLOAT16 = "mm", "bmm", "addmm", "baddbmm", "convolution", "convolution_backward"
+_IN_FLOAT32 = Replacements(
+    {**{f"{name}.default": _in_float32 for name in _SLOW_IN_BFLOAT16}, **_ATTENTION}
+)

@@ -1,60 +1,66 @@
-"""Multiply large float32 matrices with oneDNN on the processors where PyTorch's MKL is slow.
+"""Multiply float32 matrices with oneDNN on the processors where PyTorch's MKL is slow.
 
-oneDNN's operator is called directly. `torch.set_float32_matmul_precision("medium")` would select it
-too, but that flag is global, permits rounding to bfloat16 and slows down fused attention.
+PyTorch gives float32 products to oneDNN only if a global flag permits rounding to bfloat16. oneDNN
+makes use of that permission only on processors with AMX, and `can_use_onednn` checks that it does
+not.
 """
 
 from __future__ import annotations
 
+import threading
 from functools import cache
 
 import torch
-from torch import Tensor
 
-from fedscale.core.torch_internals import UnsupportedTorchError, onednn_linear
+from fedscale.core.torch_internals import cpu_has_bfloat16
 from fedscale.models.fast import processor
 
-MIN_SIDE = 32
-"""oneDNN reorders one matrix in every call, which does not pay off for a thinner product."""
-MIN_MULTIPLICATIONS = 2**23
-"""oneDNN's fixed cost of about 20 µs per call is a fifth of MKL's time for a product this large."""
+ONEDNN_PRECISION = "bf16"
+MIN_SIDE = 8
+"""A thinner product is limited by the speed of memory in both libraries."""
+MIN_MULTIPLICATIONS = 2**22
+"""oneDNN's fixed cost of about 15 µs per call is a sixth of MKL's time for a product this large."""
 
 
-def prefers_onednn() -> bool:
-    """Return whether large products should go to oneDNN on this processor."""
-    return processor.has_slow_mkl() and _onednn_works()
+class _OneDNNProducts:
+    """A context in which oneDNN computes the products. Several threads may be inside at once."""
+
+    def __init__(self) -> None:
+        self.lock = threading.Lock()
+        # Unlike a counter, a set recovers if Ctrl-C keeps a thread from leaving.
+        self.threads: set[int] = set()
+        self.previous = "none"
+
+    def __enter__(self) -> None:
+        with self.lock:
+            if not self.threads:
+                self.previous = torch.backends.mkldnn.matmul.fp32_precision
+            self.threads.add(threading.get_ident())
+            torch.backends.mkldnn.matmul.fp32_precision = ONEDNN_PRECISION
+
+    def __exit__(self, *_: object) -> None:
+        with self.lock:
+            self.threads.discard(threading.get_ident())
+            if not self.threads:
+                torch.backends.mkldnn.matmul.fp32_precision = self.previous
+
+
+in_onednn = _OneDNNProducts()
+
+
+def can_use_onednn() -> bool:
+    """Return whether products are faster `in_onednn` on this processor, and just as precise."""
+    return processor.has_slow_mkl() and cpu_has_bfloat16() and _keeps_float32()
 
 
 @cache
-def _onednn_works() -> bool:
-    """Test the operator, which is not part of PyTorch's public API."""
-    # Products of small integers are exact. The weight may have either layout.
-    x = torch.arange(6.0).float().view(2, 3)
-    weight = torch.arange(9.0).float().view(3, 3)
-    try:
-        return all(torch.equal(onednn_linear(x, w), x @ w.T) for w in (weight, weight.T))
-    except (UnsupportedTorchError, RuntimeError, TypeError):
-        return False
+def _keeps_float32() -> bool:
+    identity = torch.eye(256, dtype=torch.float32, device="cpu")
+    matrix = torch.full_like(identity, 1 + 2**-23)  # This number needs all of float32's bits.
+    with torch.autocast("cpu", enabled=False), in_onednn:
+        return torch.equal(matrix @ identity, matrix)
 
 
 def is_large(rows: int, inner: int, columns: int) -> bool:
     """Return whether oneDNN pays off for matrices of shapes (rows, inner) and (inner, columns)."""
     return min(rows, inner, columns) >= MIN_SIDE and rows * inner * columns >= MIN_MULTIPLICATIONS
-
-
-def onednn_product(left: Tensor, right: Tensor) -> Tensor:
-    """Return the contiguous product of two float32 matrices, or of two batches of matrices."""
-    if left.ndim == 3:
-        products = list(map(onednn_product, left, right))
-        return products[0][None] if len(products) == 1 else torch.stack(products)
-    # oneDNN copies its first operand unless that is contiguous, which a weight gradient's is not.
-    # The transposed product needs copies of the other two matrices instead, which may be smaller.
-    result_size = len(left) * right.shape[1]
-    if not left.is_contiguous() and right.numel() + result_size < left.numel():
-        return onednn_linear(right.T, _dense(left)).T.contiguous()
-    return onednn_linear(left, _dense(right.T))
-
-
-def _dense(matrix: Tensor) -> Tensor:
-    """Copy a matrix unless it is stored without gaps, by rows or by columns."""
-    return matrix if matrix.T.is_contiguous() else matrix.contiguous()

@@ -8,7 +8,7 @@ n = m + 2. With three constant matrices, a tile of one channel is
 That takes n² multiplications instead of 9 m², which is a quarter for m = 4. The sum over the input
 channels turns the elementwise product ⊙ into n² matrix products.
 
-`tile_size` says when this is faster than a direct convolution. The functions here record nothing
+`plan` says when this is faster than a direct convolution. The functions here record nothing
 for autograd; `operators` calls them in place of PyTorch's kernels.
 """
 
@@ -25,6 +25,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from fedscale.core.containers.slicing import batch_slices
+from fedscale.models.fast import processor
 
 POINTS = {2: (0, 1, -1), 4: (0, 2 / 3, -2 / 3, 3 / 2, -3 / 2)}
 """The finite interpolation points for each tile size.
@@ -39,6 +40,8 @@ TILES_PER_BLOCK = 256
 # Zen 3, on which moving a value through memory takes far longer than multiplying it.
 COST_PER_VALUE = {torch.channels_last: 64, torch.contiguous_format: 96}
 """The cost of each transformed value of the inputs and outputs, by their layout."""
+AVX512_VALUE_FACTOR = 1.6
+"""How much more each value costs on an AMD Zen 5, whose multiplications are twice as fast."""
 COST_PER_WEIGHT = 64
 """The cost of each transformed weight."""
 DIRECT_COST = 0.9
@@ -70,7 +73,8 @@ def plan(
     channel_pairs = in_channels * out_channels
     direct = 9 * batch * height * width * channel_pairs
     direct_cost = direct * (DIRECT_BACKWARD_COST if backward else DIRECT_COST)
-    tile_cost = channel_pairs + COST_PER_VALUE[layout] * (in_channels + out_channels)
+    value_cost = COST_PER_VALUE[layout] * (1 if processor.has_avx2_only() else AVX512_VALUE_FACTOR)
+    tile_cost = channel_pairs + value_cost * (in_channels + out_channels)
     plans = []
     for tile in POINTS:
         num_tiles = batch * math.ceil(height / tile) * math.ceil(width / tile)

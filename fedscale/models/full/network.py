@@ -42,6 +42,7 @@ from fedscale.core.payload import BUFFERS, Outputs, Payload
 from fedscale.core.torch_internals import BATCH_NORM, may_have_backward_hooks
 from fedscale.models.calling import arguments_for, call_model, select_prediction, separate_inputs
 from fedscale.models.client_module import same_values
+from fedscale.models.fast import attention
 from fedscale.models.fast.operators import LayerCall
 from fedscale.models.full.adapters import (
     Adapter,
@@ -118,6 +119,8 @@ class Network:
     """The number of activations per sample in the largest layer."""
     _layer_calls: list[LayerCall]
     """The layers that run in a forward pass, with the shapes of their outputs."""
+    _has_attention: bool
+    """Whether a forward pass calls PyTorch's scaled dot-product attention."""
     _modifies_input: bool
     """Whether the module may modify its input in place, and must therefore get a copy."""
     foreground_only: bool
@@ -210,8 +213,9 @@ class Network:
         with record_layer_calls(self.module, len(x)) as calls:
             self.set_mode(training=False, batch=len(x))
             copied = x.clone()
-            with torch.no_grad():
+            with torch.no_grad(), attention.Detector() as detector:
                 returned = call_model(self.module, self.unpack(copied))
+        self._has_attention = detector.has_seen_attention
         self._modifies_input = not torch.equal(copied, x)
         trial = analyze_pass(returned, calls, len(x), self.shape)
         if trial.shape != self.shape:  # The model predicts a binary mask with one channel.

@@ -177,7 +177,7 @@ class Stacked(Learner):
         self.one_by_one = False
         self.uncut_batches = False
         self.random = False
-        self._chosen_operators: dict[int, operators.Replacements] = {}  # by batch size
+        self._chosen_operators: dict[tuple[int, bool], operators.Replacements] = {}
         self._loaded_paths: set[str] = set()  # `fix` lists the tensors of a saved model here.
 
         # A saved model gets its frozen weights later, in `fix`, and needs its own layers too.
@@ -461,18 +461,28 @@ class Stacked(Learner):
         """Whether the model runs on a CPU, and the run does not ask for PyTorch's own kernels."""
         return self.device.type == "cpu" and self.plain_reason != "fast_paths=false"
 
-    def _faster_operators(self, batch_size: int) -> operators.Replacements:
+    def _faster_operators(
+        self, batch_size: int, *, in_hook: bool = False
+    ) -> operators.Replacements:
         # With cached features, the frozen layers process no samples in training or evaluation.
-        return self._operators_for_all_layers(0 if self.network._caches_features else batch_size)
+        samples = 0 if self.network._caches_features else batch_size
+        return self._operators_for_all_layers(samples, in_hook=in_hook)
 
-    def _operators_for_all_layers(self, batch_size: int) -> operators.Replacements:
+    def _operators_for_all_layers(
+        self, batch_size: int, *, in_hook: bool = False
+    ) -> operators.Replacements:
         if not self._may_replace_kernels or self._compiled:
-            return {}
-        if batch_size not in self._chosen_operators:
-            self._chosen_operators[batch_size] = operators.choose(
-                self.network._layer_calls, batch_size, bfloat16=self.network._uses_bfloat16
+            return operators.NONE
+        key = batch_size, in_hook
+        if key not in self._chosen_operators:
+            self._chosen_operators[key] = operators.choose(
+                self.network._layer_calls,
+                batch_size,
+                bfloat16=self.network._uses_bfloat16,
+                has_attention=self.network._has_attention,
+                in_hook=in_hook,
             )
-        return self._chosen_operators[batch_size]
+        return self._chosen_operators[key]
 
     def _describe_path(self) -> str:
         """Return how clients are trained and why, which `--dry-run` prints."""

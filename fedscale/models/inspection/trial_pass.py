@@ -98,8 +98,16 @@ def analyze_pass(
         input_sizes=calls.input_sizes,
         activations=max(1, sum(sizes) // batch_size),
         largest_layer=max(1, max(sizes, default=0) // batch_size),
-        output_shapes=[(path, tuple(output.shape)) for path, output in tensor_outputs],
+        output_shapes=list(_output_shapes(calls)),
     )
+
+
+def _output_shapes(calls: LayerCalls) -> Iterator[tuple[str, tuple[int, ...]]]:
+    for path, output in calls.outputs:
+        # A recurrent layer returns its outputs and its last state.
+        first = output[0] if isinstance(output, tuple) and output else output
+        if isinstance(first, Tensor):
+            yield path, tuple(first.shape)
 
 
 def _find_prediction(

@@ -6,19 +6,21 @@ bfloat16, it is very slow on processors that lack bfloat16 instructions.
 
 from __future__ import annotations
 
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from fedscale.core.torch_internals import onednn_linear
-from fedscale.models.fast import products
+from fedscale.core.torch_internals import UnsupportedTorchError, onednn_linear
+from fedscale.models.fast import processor
 from fedscale.models.prompted.fast import has_native_bfloat16
 
 UPCAST_ROWS = 512
 """Rows of a bfloat16 weight that are converted to float32 at a time."""
+MIN_ROWS = 32
+"""oneDNN reorders the weight in every call, which does not pay off for fewer rows of input."""
 
 
 def weight_matrix(layer: Any) -> Tensor:
@@ -31,7 +33,7 @@ def weight_matrix(layer: Any) -> Tensor:
 def accelerate(model: Any) -> None:
     """Replace the forward pass of a frozen model's linear layers, where that is faster."""
     is_bfloat16 = model.dtype == torch.bfloat16
-    gains = not has_native_bfloat16() if is_bfloat16 else products.prefers_onednn()
+    gains = not has_native_bfloat16() if is_bfloat16 else _prefers_onednn()
     if model.device.type != "cpu" or not gains:
         return
     function = _UpcastProduct if is_bfloat16 else _Product
@@ -41,6 +43,22 @@ def accelerate(model: Any) -> None:
             layer.forward = partial(_forward, function, weight_matrix(layer), layer.bias)
 
 
+def _prefers_onednn() -> bool:
+    return processor.has_slow_mkl() and _onednn_works()
+
+
+@cache
+def _onednn_works() -> bool:
+    """Test the operator, which is not part of PyTorch's public API."""
+    # Products of small integers are exact. The weight may have either layout.
+    x = torch.arange(6.0).float().view(2, 3)
+    weight = torch.arange(9.0).float().view(3, 3)
+    try:
+        return all(torch.equal(onednn_linear(x, w), x @ w.T) for w in (weight, weight.T))
+    except (UnsupportedTorchError, RuntimeError, TypeError):
+        return False
+
+
 def _forward(function: Any, weight: Tensor, bias: Tensor | None, x: Tensor) -> Tensor:
     output: Tensor = function.apply(x, weight)
     return output if bias is None else output + bias
@@ -48,8 +66,8 @@ def _forward(function: Any, weight: Tensor, bias: Tensor | None, x: Tensor) -> T
 
 def product(x: Tensor, weight: Tensor) -> Tensor:
     """Return x·Wᵀ in float32, without recording it for autograd."""
-    is_large = x.numel() >= products.MIN_SIDE * x.shape[-1]
-    if is_large and x.is_cpu and torch.backends.mkldnn.enabled and products.prefers_onednn():
+    is_large = x.numel() >= MIN_ROWS * x.shape[-1]
+    if is_large and x.is_cpu and torch.backends.mkldnn.enabled and _prefers_onednn():
         return onednn_linear(x, weight)
     return F.linear(x, weight)
 

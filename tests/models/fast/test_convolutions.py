@@ -21,6 +21,7 @@ LAYOUTS = torch.contiguous_format, torch.channels_last
 @pytest.fixture(autouse=True)
 def every_method_is_available(monkeypatch):
     monkeypatch.setattr(processor, "has_slow_mkl", lambda: False)
+    monkeypatch.setattr(processor, "has_avx2_only", lambda: True)
     torch.manual_seed(0)
 
 
@@ -62,6 +63,19 @@ def test_winograd_convolution_and_its_gradients(seed, tile, monkeypatch):
     for result, reference in zip(results, expected, strict=True):
         assert result.shape == reference.shape
         assert error(result, reference) < 3e-6
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize(("kernel", "stride", "size"), [(3, 2, 8), (5, 1, 8), (5, 2, 2), (7, 1, 3)])
+def test_a_depthwise_layer_trains_in_float32_under_autocast(kernel, stride, size, layout):
+    layer = nn.Conv2d(24, 24, kernel, stride, kernel // 2, groups=24)
+    images = torch.randn(4, 24, size, size).contiguous(memory_format=layout)
+    with torch.autocast("cpu", torch.bfloat16):
+        output, *grads = output_and_gradients(accelerated(layer), images)
+        rounded, *rounded_grads = output_and_gradients(layer, images)
+    assert (output.dtype, output.stride()) == (rounded.dtype, rounded.stride())
+    assert error(output, layer(images)) < error(rounded, layer(images))
+    assert max(map(error, grads, rounded_grads)) < 0.01
 
 
 def test_winograd_keeps_the_precision_of_float32():
@@ -107,7 +121,8 @@ def test_a_layer_keeps_its_values_gradients_and_layout(case, layout):
     layer = nn.Conv2d(*sizes, **options)
     arguments = convolutions.Options(layer.stride, layer.padding, layer.dilation, layer.groups)
     images = torch.randn(shape).clone(memory_format=layout)
-    assert convolutions._choose_method(images.shape, layer.weight.shape, arguments, True) == method
+    shapes = images.shape, layer.weight.shape
+    assert convolutions._choose_method(*shapes, arguments, True, False) == method
     expected = output_and_gradients(copy.deepcopy(layer).double(), images.double())
     results = output_and_gradients(accelerated(layer), images)
     with Kernels({}):

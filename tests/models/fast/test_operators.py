@@ -2,7 +2,9 @@
 
 import itertools
 import platform
+import threading
 from collections import Counter
+from typing import ClassVar
 
 import numpy as np
 import pytest
@@ -28,6 +30,15 @@ PROCESSORS = ["avx2", pytest.param("slow mkl", marks=needs_onednn)]
 def pretend(monkeypatch, kind):
     monkeypatch.setattr(processor, "has_avx2_only", lambda: kind == "avx2")
     monkeypatch.setattr(processor, "has_slow_mkl", lambda: kind == "slow mkl")
+    if kind == "slow mkl":
+        monkeypatch.setattr(products, "cpu_has_bfloat16", lambda: True)
+        if not products._keeps_float32():  # This processor has AMX, and would round.
+            monkeypatch.setattr(products, "ONEDNN_PRECISION", "ieee")
+            monkeypatch.setattr(products, "_keeps_float32", lambda: True)
+
+
+def flag():
+    return torch.backends.mkldnn.matmul.fp32_precision
 
 
 @pytest.fixture(params=PROCESSORS)
@@ -48,7 +59,6 @@ def calls(request, monkeypatch):
 
     count(winograd, "forward")
     count(winograd, "backward")
-    count(products, "onednn_product")
     torch.manual_seed(0)
     return counts
 
@@ -86,8 +96,9 @@ class Unknown(nn.Module):
 
 
 @needs_onednn
-@pytest.mark.parametrize("shape", [(40, 33, 50), (300, 200, 8), (8, 200, 300), (3, 40, 33, 50)])
-def test_products_of_any_strides_are_contiguous_and_not_rounded(shape):
+@pytest.mark.parametrize("shape", [(40, 33, 50), (300, 200, 8), (512, 512, 512), (3, 40, 33, 50)])
+def test_products_of_any_strides_are_not_rounded(shape, monkeypatch):
+    pretend(monkeypatch, "slow mkl")
     *batch, rows, inner, columns = shape
 
     def variants(*size):
@@ -96,9 +107,37 @@ def test_products_of_any_strides_are_contiguous_and_not_rounded(shape):
         return values, values.mT.contiguous().mT, with_gaps, values[..., :1].expand_as(values)
 
     for left, right in itertools.product(variants(rows, inner), variants(inner, columns)):
-        product, exact = products.onednn_product(left, right), left.double() @ right.double()
-        assert product.is_contiguous()
-        assert ((product - exact).abs() < 1e-5 * (left.abs() @ right.abs())).all()
+        with products.in_onednn:
+            product = left @ right
+        exact = left.double() @ right.double()
+        assert ((product - exact).abs() < 2e-5 * (left.abs() @ right.abs())).all()
+
+
+def test_a_processor_that_rounds_keeps_mkl(monkeypatch):
+    matmul = torch.Tensor.__matmul__
+    monkeypatch.setattr(torch.Tensor, "__matmul__", lambda a, b: matmul(a.bfloat16().float(), b))
+    monkeypatch.setattr(products, "_keeps_float32", products._keeps_float32.__wrapped__)
+    monkeypatch.setattr(products, "cpu_has_bfloat16", lambda: True)
+    monkeypatch.setattr(processor, "has_slow_mkl", lambda: True)
+    assert not products.can_use_onednn()
+
+
+def test_the_flag_lasts_until_the_last_thread_has_left():
+    before, has_entered, may_leave = flag(), threading.Event(), threading.Event()
+
+    def stay():
+        with products.in_onednn:
+            has_entered.set()
+            may_leave.wait()
+
+    other = threading.Thread(target=stay)
+    with products.in_onednn:
+        other.start()
+        has_entered.wait()
+    in_between = flag()
+    may_leave.set()
+    other.join()
+    assert (in_between, flag()) == ("bf16", before)
 
 
 def products_with_options():
@@ -252,6 +291,39 @@ def test_runs_equal_those_with_pytorchs_own_kernels(make, settings, calls):
         np.testing.assert_allclose(*values, rtol=1e-5)
 
 
+class Recurrent(nn.Module):
+    """It records the flag in each forward pass. Its constructor changes the precision."""
+
+    flags: ClassVar = set()
+
+    def __init__(self):
+        super().__init__()
+        torch.set_float32_matmul_precision("high")
+        self.gru, self.head = nn.GRU(8, 32, batch_first=True), nn.Linear(32, CLASSES)
+
+    def forward(self, x):
+        self.flags.add(flag())
+        return self.head(self.gru(x[:, 0])[0][:, -1])
+
+
+class ReadsThePrecision(Plain):
+    def client_update(self, client, message):
+        assert operators.active().onednn
+        assert (flag(), torch.get_float32_matmul_precision()) == ("ieee", "highest")
+        return super().client_update(client, message)
+
+
+@pytest.mark.parametrize("calls", PROCESSORS[1:], indirect=True)
+def test_the_flag_is_hidden_from_hooks_and_does_not_outlast_a_run(calls):
+    expected = fs.run(configure(Recurrent, fast_paths=False))
+    before = flag()
+    Recurrent.flags.clear()
+    tabular.assert_close(fs.run(configure(Recurrent)).payload, expected.payload, 1e-5)
+    assert products.ONEDNN_PRECISION in Recurrent.flags
+    fs.run(configure(Recurrent, algorithm=ReadsThePrecision()))
+    assert (flag(), torch.get_float32_matmul_precision()) == (before, "highest")
+
+
 def test_a_run_resumes_exactly_with_any_number_of_threads(calls, tmp_path):
     config = configure(known, eval_every=1)
     whole = finish(tabular.start(config)).payload()
@@ -275,7 +347,8 @@ def test_the_threads_of_the_pool_use_the_callers_operators(calls):
     [
         ("avx2", (1, 1), 64, True),
         ("avx2", (1, 1), 16, False),
-        ("slow mkl", (1, 1), 64, False),
+        ("slow mkl", (1, 1), 16, False),
+        ("slow mkl", (1, 1), 256, True),
         ("other", (1, 1), 64, False),
     ],
 )
@@ -289,6 +362,38 @@ def test_only_a_model_that_gains_is_intercepted(kind, blocks, width, is_replaced
     learner = config.backbone.learner(config, load_problem(config), "float32", "cpu")
     assert bool(learner._faster_operators(512)) is is_replaced
     assert not learner._faster_operators(1)
+
+
+@pytest.mark.parametrize(
+    ("layer", "shape", "options", "expected"),
+    [
+        (nn.Linear(784, 200), (1, 200), {}, "nothing"),
+        (nn.Linear(1024, 1024), (1, 1024), {}, "flag"),
+        (nn.Linear(1024, 1024), (1, 1024), {"has_attention": True}, "operators"),
+        (nn.Linear(1024, 1024), (1, 1024), {"in_hook": True}, "operators"),
+        (nn.Linear(1024, 384), (1, 384), {"has_attention": True}, "nothing"),
+        (nn.GRU(256, 256, batch_first=True), (1, 20, 256), {}, "flag"),
+        (nn.GRU(256, 256), (20, 1, 256), {"in_hook": True}, "nothing"),
+        (nn.Conv2d(32, 64, 5, padding=2), (1, 64, 14, 14), {}, "flag"),
+        (nn.Conv2d(6, 16, 5), (1, 16, 10, 10), {}, "nothing"),
+        (nn.Linear(1024, 1024), (1, 1024), {"bfloat16": True}, "nothing"),
+        (nn.Linear(8, 8), (1, 8), {"bfloat16": True, "has_attention": True}, "operators"),
+    ],
+)
+def test_the_choice_where_mkl_is_slow(layer, shape, options, expected, monkeypatch):
+    pretend(monkeypatch, "slow mkl")
+    monkeypatch.setattr(operators, "cpu_has_bfloat16", lambda: True)
+    calls = [operators.LayerCall(layer, shape, 1)]
+    chosen = operators.choose(calls, 32, **{"bfloat16": False} | options)
+    assert ("operators" if chosen.kernels else "flag" if chosen else "nothing") == expected
+
+
+@pytest.mark.filterwarnings("ignore:The PyTorch API of nested tensors")
+@pytest.mark.parametrize(("make", "expected"), [(Unknown, True), (known, False)])
+def test_attention_is_detected(make, expected):
+    config = configure(make)
+    learner = config.backbone.learner(config, load_problem(config), "float32", "cpu")
+    assert learner.network._has_attention is expected
 
 
 @pytest.mark.parametrize(

@@ -7,16 +7,16 @@ import pytest
 import torch
 from torch import nn
 
-from fedscale.models.fast import processor, products
+from fedscale.models.fast import processor
 from fedscale.models.language import frozen_linear
 
 
 @pytest.fixture(autouse=True)
 def slow_mkl(monkeypatch):
     monkeypatch.setattr(processor, "has_slow_mkl", lambda: platform.machine() == "x86_64")
-    products._onednn_works.cache_clear()
+    frozen_linear._onednn_works.cache_clear()
     yield
-    products._onednn_works.cache_clear()
+    frozen_linear._onednn_works.cache_clear()
 
 
 @pytest.mark.parametrize("shape", [(0, 24), (3, 24), (70, 24), (2, 3, 17, 24)])
@@ -36,12 +36,11 @@ def test_outputs_and_two_derivatives_match_pytorch(shape):
 
 
 def test_the_pinned_pytorch_has_the_operator():
-    assert products.prefers_onednn() == (platform.machine() == "x86_64")
+    assert frozen_linear._prefers_onednn() == (platform.machine() == "x86_64")
 
 
 @pytest.mark.parametrize("operator", [None, lambda x, weight: x @ weight], ids=["gone", "changed"])
 def test_a_missing_or_changed_operator_is_not_used(monkeypatch, operator):
-    monkeypatch.setattr(products, "onednn_linear", operator)
     monkeypatch.setattr(frozen_linear, "onednn_linear", operator)
     x, weight = torch.randn(64, 8), torch.randn(8, 8)
     torch.testing.assert_close(frozen_linear.product(x, weight), x @ weight.T)
