@@ -149,9 +149,10 @@ def _intercepting(replacements: Replacements) -> AbstractContextManager[Any]:
     # Every operator runs with the flag. Otherwise, its rounding would depend on whether another
     # thread has set the flag at that moment.
     library = products.in_onednn if replacements.onednn else nullcontext()
+    kernels = {**_RELYING_ON_AUTOCAST, **replacements.kernels}
 
     def call(operator: Any, args: Any, kwargs: dict[str, Any]) -> Any:
-        kernel = replacements.kernels.get(operator.__name__)
+        kernel = kernels.get(operator.__name__)
         with library:
             if kernel and all(_is_ordinary(arg) for arg in args if isinstance(arg, Tensor)):
                 result = kernel(operator, *args, **kwargs)
@@ -163,7 +164,7 @@ def _intercepting(replacements: Replacements) -> AbstractContextManager[Any]:
 
 
 def _is_ordinary(tensor: Tensor) -> bool:
-    is_dense = tensor.layout == torch.strided and not tensor.is_nested
+    is_dense = tensor.layout == torch.strided
     return is_dense and tensor.is_cpu and type(tensor) in (Tensor, nn.Parameter)
 
 
@@ -307,10 +308,16 @@ def _in_float32(operator: Any, *args: Any, **kwargs: Any) -> Any:
     """
     if args[0].dtype != torch.bfloat16:
         return None
-    args, kwargs = tree_map_only(Tensor, Tensor.float, (args, kwargs))
+    args, kwargs = tree_map_only(Tensor, _widened, (args, kwargs))
     return tree_map_only(Tensor, Tensor.bfloat16, operator(*args, **kwargs))
 
 
+def _widened(tensor: Tensor) -> Tensor:
+    return tensor.float() if tensor.dtype == torch.bfloat16 else tensor
+
+
+_RELYING_ON_AUTOCAST: KernelTable = {"_transformer_encoder_layer_fwd.default": _in_float32}
+"""This operator leaves casting its weights to autocast, which is off in an intercepted operator."""
 _SLOW_IN_BFLOAT16 = "mm", "bmm", "addmm", "baddbmm", "convolution", "convolution_backward"
 _IN_FLOAT32 = Replacements(
     {**{f"{name}.default": _in_float32 for name in _SLOW_IN_BFLOAT16}, **_ATTENTION}

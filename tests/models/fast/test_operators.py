@@ -192,6 +192,19 @@ def test_a_backward_pass_under_autocast_keeps_float32(calls):
         torch.testing.assert_close(torch.autograd.grad(loss, [images, weight]), expected)
 
 
+@pytest.mark.filterwarnings("ignore:The PyTorch API of nested tensors")
+@pytest.mark.parametrize("is_padded", [False, True])
+@torch.no_grad()
+def test_pytorchs_fused_encoder_evaluates_under_autocast(is_padded, calls):
+    layer = nn.TransformerEncoderLayer(8, 2, 16, batch_first=True)
+    encoder, tokens = nn.TransformerEncoder(layer, 2).eval(), torch.randn(3, 6, 8).bfloat16()
+    mask = (torch.arange(6) >= 4).expand(3, -1) if is_padded else None
+    expected = encoder(tokens.float(), src_key_padding_mask=mask)
+    with operators.replacing(chosen_operators()), torch.autocast("cpu", torch.bfloat16):
+        result = encoder(tokens, src_key_padding_mask=mask)
+    torch.testing.assert_close(result.float(), expected, rtol=0.02, atol=0.02)
+
+
 @pytest.mark.parametrize("kernel", [3, 7])
 def test_a_black_background_gives_a_zero_bias_no_gradient(kernel, calls):
     layer, images = nn.Conv2d(32, 32, kernel, padding=kernel // 2), torch.zeros(16, 32, 8, 8)
