@@ -31,7 +31,7 @@ from fedscale.core.payload import Outputs, Payload
 from fedscale.models.builtin.cnn_sizes import parameter_shapes, pooled_sides
 from fedscale.models.builtin.convnet import CNNModules
 from fedscale.models.client_axis import apply_heads
-from fedscale.models.fast import convolutions, operators
+from fedscale.models.fast import choice, convolutions, operators
 from fedscale.models.full.plain import ConvNetPath
 from fedscale.models.learner import Learner
 from fedscale.models.memory import pass_size
@@ -109,7 +109,7 @@ class Cnn(Learner):
         if self.device.type != "cpu" or self.plain_reason:
             return operators.NONE
         # No layers are given, because a client's rounding must not depend on who shares its pass.
-        return operators.choose([], batch_size, bfloat16=self.half)
+        return choice.choose([], batch_size, bfloat16=self.half)
 
     @property
     def sides(self) -> tuple[int, ...]:

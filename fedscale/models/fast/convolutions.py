@@ -79,6 +79,22 @@ def conv2d(
     return rows.view(len(x), height, width, -1).permute(0, 3, 1, 2)
 
 
+def method_of(layer: nn.Conv2d, output_shape: Sequence[int]) -> str | None:
+    """Return the method that `conv2d` has for a layer in float32, if products are fast."""
+    if isinstance(layer.padding, str):
+        return None
+    options = Options(layer.stride, layer.padding, layer.dilation, layer.groups)
+    axes = zip(output_shape[2:], layer.kernel_size, *options[:3], strict=True)
+    image_size = [
+        (size - 1) * stride + dilation * (kernel - 1) + 1 - 2 * padding
+        for size, kernel, stride, padding, dilation in axes
+    ]
+    images = torch.Size([output_shape[0], layer.in_channels, *image_size])
+    return _choose_method(
+        images, layer.weight.shape, options, may_transform=True, trains_in_bfloat16=False
+    )
+
+
 def max_pool2d(x: Tensor, *args: Any, **kwargs: Any) -> Tensor | None:
     """Return `F.max_pool2d` in any memory layout, or None if `x` is not a batch of images."""
     if not is_ordinary(x):

@@ -8,43 +8,31 @@ There are three sets of replacements, each for one kind of processor:
 - Where MKL is slow, they do too, all float32 products go to oneDNN, and attention runs in blocks.
 - Without bfloat16 instructions, float32 kernels compute the results of bfloat16 operators.
 
-Every operator then passes through Python, even if it is not replaced. `choose` therefore returns no
-replacements for a model whose layers are too small to gain. A model that gains only from oneDNN's
-products avoids that cost, because PyTorch's flag for them can stay set for a whole block.
+Every operator then passes through Python, even if it is not replaced. `choice` weighs that cost.
 """
 
 from __future__ import annotations
 
-import math
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from fedscale.core.torch_internals import (
     can_intercept_operators,
-    cpu_has_bfloat16,
     intercepting_operators,
     tree_map_only,
 )
-from fedscale.models.fast import attention, fourier, processor, products, winograd
+from fedscale.models.fast import attention, products, winograd
 from fedscale.models.fast.layouts import layout_of
 
 KernelTable = Mapping[str, Callable[..., Any]]
 """For an operator's name, a function that takes its arguments, or declines by returning None."""
-
-MIN_SAVING_PER_LAYER = 2**23
-"""The multiplications that a forward pass must save per layer, on average. On an AMD Zen 3,
-intercepting the operators of a training step costs about half of this saving."""
-INTERCEPTION_FACTOR = 2
-"""How much more it must save to intercept operators where oneDNN multiplies, and is faster."""
-_UNFUSED_RECURRENT = nn.GRU, nn.RNN
-"""The layers that call PyTorch's operators at each time step. An LSTM is one operator of oneDNN."""
 
 
 @dataclass(frozen=True)
@@ -60,60 +48,6 @@ class Replacements:
 
 
 NONE = Replacements()
-
-
-class LayerCall(NamedTuple):
-    """A call of a layer in a trial pass, and the shape of its output for that many samples."""
-
-    layer: nn.Module
-    output_shape: tuple[int, ...]
-    samples: int
-
-    def shape_for(self, batch_size: int) -> tuple[int, ...]:
-        """Return a shape as large as the output for another batch size."""
-        first, *others = self.output_shape or (1,)
-        return first * batch_size // self.samples, *others
-
-    @property
-    def steps(self) -> int:
-        """The number of ordinary layers that run as many operators as this call."""
-        if not isinstance(self.layer, _UNFUSED_RECURRENT):
-            return 1
-        length = self.output_shape[-2 if self.layer.batch_first else 0]
-        return length * len(self.layer.all_weights)
-
-
-def choose(
-    calls: Sequence[LayerCall],
-    batch_size: int,
-    *,
-    bfloat16: bool,
-    has_attention: bool = False,
-    in_hook: bool = False,
-) -> Replacements:
-    """Return the replacements that speed up a model with these layers on this CPU.
-
-    With `in_hook`, they are for a user's training loop, which must not see a changed global flag.
-    """
-    if bfloat16 and not cpu_has_bfloat16():
-        return _IN_FLOAT32
-    if bfloat16:
-        return _WITH_ONEDNN if has_attention and products.can_use_onednn() else NONE
-
-    def saving(saving_of: Callable[[nn.Module, tuple[int, ...]], float]) -> float:
-        return sum(saving_of(call.layer, call.shape_for(batch_size)) for call in calls)
-
-    threshold = MIN_SAVING_PER_LAYER * sum(call.steps for call in calls)
-    if not products.can_use_onednn():
-        gains = processor.has_avx2_only() and saving(_winograd_saving) > threshold
-        return _WITH_WINOGRAD if gains else NONE
-    product_saving = saving(_product_saving) + saving(_fourier_saving)
-    # The flag alone would slow down PyTorch's fused attention.
-    must_intercept = has_attention or in_hook
-    intercepted_saving = saving(_winograd_saving) + (product_saving if must_intercept else 0)
-    if intercepted_saving > INTERCEPTION_FACTOR * threshold:
-        return _WITH_ONEDNN
-    return _ONLY_ONEDNN if product_saving > threshold and not must_intercept else NONE
 
 
 class _ThreadState(threading.local):
@@ -184,21 +118,10 @@ def needs_exact_zeros(bias: Tensor | None) -> bool:
 # Winograd's algorithm
 
 
-def _winograd_saving(layer: nn.Module, output_shape: tuple[int, ...]) -> float:
-    """Return the multiplications that a layer saves, on average over its three passes."""
-    if type(layer) is not nn.Conv2d or len(output_shape) != 4:
-        return 0
-    if not _suits_winograd(layer.weight, layer.stride, layer.dilation, layer.groups):
-        return 0
-    plan = partial(winograd.plan, output_shape, layer.in_channels, torch.channels_last)
-    forward_saving = max(0, plan(backward=False).saving)
-    backward_saving = max(0, plan(backward=True).saving)
-    return (forward_saving + 2 * backward_saving) / 3
-
-
-def _suits_winograd(
+def suits_winograd(
     weight: Tensor, stride: Sequence[int], dilation: Sequence[int], groups: int
 ) -> bool:
+    """Return whether Winograd's algorithm can compute a convolution."""
     return weight.shape[2:] == (3, 3) and {*stride, *dilation, groups} == {1}
 
 
@@ -207,7 +130,7 @@ def _winograd_tile(
 ) -> int | None:
     """Return the tile size for a convolution, or None if PyTorch's kernel should compute it."""
     stride, padding, dilation, transposed, _, groups = options
-    if transposed or not _suits_winograd(weight, stride, dilation, groups):
+    if transposed or not suits_winograd(weight, stride, dilation, groups):
         return None
     if not _are_float32(images, weight) or images.ndim != 4 or len(padding) != 2:
         return None
@@ -246,7 +169,7 @@ def _convolution_backward(
     return image_grad.contiguous(memory_format=layout), weight_grad, bias_grad
 
 
-_WITH_WINOGRAD = Replacements(
+WITH_WINOGRAD = Replacements(
     {"convolution.default": _convolution, "convolution_backward.default": _convolution_backward}
 )
 
@@ -269,33 +192,8 @@ _ATTENTION: KernelTable = {
 # Products in oneDNN
 
 
-def _product_saving(layer: nn.Module, output_shape: tuple[int, ...]) -> float:
-    """Return a layer's multiplications in large products, which would take twice as long in MKL."""
-    if not isinstance(layer, (nn.Linear, *_UNFUSED_RECURRENT)):
-        return 0
-    rows = math.prod(output_shape[:-1])
-    shapes = [(rows, *weight.shape) for weight in layer.parameters() if weight.ndim == 2]
-    return sum(math.prod(sides) for sides in shapes if products.is_large(*sides))
-
-
-def _fourier_saving(layer: nn.Module, output_shape: tuple[int, ...]) -> float:
-    """Return what a convolution saves in the Fourier domain, which needs fast products."""
-    if type(layer) is not nn.Conv2d or len(output_shape) != 4 or isinstance(layer.padding, str):
-        return 0
-    if {*layer.stride, *layer.dilation, layer.groups} != {1}:
-        return 0
-    batch, _, *output_size = output_shape
-    axes = zip(output_size, layer.kernel_size, layer.padding, strict=True)
-    image_size = [size + kernel - 1 - 2 * padding for size, kernel, padding in axes]
-    image_shape = torch.Size([layer.in_channels, *image_size])
-    if batch < fourier.min_batch(image_shape, layer.weight.shape, layer.padding):
-        return 0
-    direct = batch * math.prod(output_size) * layer.weight.numel()
-    return direct / 3
-
-
-_ONLY_ONEDNN = Replacements(onednn=True)
-_WITH_ONEDNN = Replacements({**_WITH_WINOGRAD.kernels, **_ATTENTION}, onednn=True)
+ONLY_ONEDNN = Replacements(onednn=True)
+WITH_ONEDNN = Replacements({**WITH_WINOGRAD.kernels, **_ATTENTION}, onednn=True)
 
 
 # bfloat16 without its instructions
@@ -319,6 +217,6 @@ def _widened(tensor: Tensor) -> Tensor:
 _RELYING_ON_AUTOCAST: KernelTable = {"_transformer_encoder_layer_fwd.default": _in_float32}
 """This operator leaves casting its weights to autocast, which is off in an intercepted operator."""
 _SLOW_IN_BFLOAT16 = "mm", "bmm", "addmm", "baddbmm", "convolution", "convolution_backward"
-_IN_FLOAT32 = Replacements(
+IN_FLOAT32 = Replacements(
     {**{f"{name}.default": _in_float32 for name in _SLOW_IN_BFLOAT16}, **_ATTENTION}
 )

@@ -61,6 +61,8 @@ def _keeps_float32() -> bool:
         return torch.equal(matrix @ identity, matrix)
 
 
-def is_large(rows: int, inner: int, columns: int) -> bool:
-    """Return whether oneDNN pays off for matrices of shapes (rows, inner) and (inner, columns)."""
-    return min(rows, inner, columns) >= MIN_SIDE and rows * inner * columns >= MIN_MULTIPLICATIONS
+def saving(rows: int, inner: int, columns: int) -> int:
+    """Return the time that a product saves, in oneDNN's multiplications. MKL is half as fast."""
+    multiplications = rows * inner * columns
+    is_large = min(rows, inner, columns) >= MIN_SIDE and multiplications >= MIN_MULTIPLICATIONS
+    return multiplications if is_large else 0

@@ -35,6 +35,8 @@ points ±1 and ±2 give a larger one.
 """
 TILES_PER_BLOCK = 256
 """The tiles that are transformed at a time, so that they stay in the CPU's cache."""
+MAX_CHANNELS_TIMES_TILES = 2**16
+"""A layer with very many channels takes fewer tiles at a time, to limit its memory."""
 
 # These costs are counted in multiplications of a large matrix product. They were fitted to an AMD
 # Zen 3, on which moving a value through memory takes far longer than multiplying it.
@@ -138,7 +140,8 @@ class _TiledResult:
 
     def blocks(self) -> Iterator[_Block]:
         """Yield several whole images at a time, or parts of one large image."""
-        rows_per_block = math.ceil(TILES_PER_BLOCK / self.columns)
+        tiles = min(TILES_PER_BLOCK, MAX_CHANNELS_TIMES_TILES / self.pixels.shape[-1])
+        rows_per_block = math.ceil(tiles / self.columns)
         samples_per_block = max(1, rows_per_block // self.rows)
         for samples in batch_slices(self.batch, samples_per_block):
             for rows in batch_slices(self.rows, rows_per_block):

@@ -43,7 +43,7 @@ from fedscale.core.torch_internals import BATCH_NORM, may_have_backward_hooks
 from fedscale.models.calling import arguments_for, call_model, select_prediction, separate_inputs
 from fedscale.models.client_module import same_values
 from fedscale.models.fast import attention
-from fedscale.models.fast.operators import LayerCall
+from fedscale.models.fast.choice import LayerCall
 from fedscale.models.full.adapters import (
     Adapter,
     attach_adapters,

@@ -34,7 +34,7 @@ from fedscale.core.payload import DRAWS, Outputs, Payload
 from fedscale.models import passes
 from fedscale.models.base import plain_path_reason
 from fedscale.models.client_axis import count_clients, zero_gradients
-from fedscale.models.fast import operators
+from fedscale.models.fast import choice, operators
 from fedscale.models.fast.compiled import CompiledPasses
 from fedscale.models.fast.direct import DirectPasses, runs_faster_alone
 from fedscale.models.fast.fused_sgd import FusedSGD
@@ -475,7 +475,7 @@ class Stacked(Learner):
             return operators.NONE
         key = batch_size, in_hook
         if key not in self._chosen_operators:
-            self._chosen_operators[key] = operators.choose(
+            self._chosen_operators[key] = choice.choose(
                 self.network._layer_calls,
                 batch_size,
                 bfloat16=self.network._uses_bfloat16,

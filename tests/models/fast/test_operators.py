@@ -17,7 +17,7 @@ import fedscale as fs
 from fedscale.engine.problems import load_problem
 from fedscale.models import passes
 from fedscale.models.builtin.architectures import resnet
-from fedscale.models.fast import direct, layers, operators, processor, products, winograd
+from fedscale.models.fast import choice, direct, layers, operators, processor, products, winograd
 from tests.algorithms.examples import Plain
 from tests.models.full.test_direct import CLASSES, configure, convolutional, mlp
 from tests.support import tabular, torch_names
@@ -45,7 +45,7 @@ def flag():
 def calls(request, monkeypatch):
     """Replace the operators of small layers too, and count the calls of the faster kernels."""
     pretend(monkeypatch, request.param)
-    monkeypatch.setattr(operators, "MIN_SAVING_PER_LAYER", 0)
+    monkeypatch.setattr(choice, "MIN_SAVING_PER_LAYER", 0)
     monkeypatch.setattr(products, "MIN_SIDE", 4)
     monkeypatch.setattr(products, "MIN_MULTIPLICATIONS", 1)
     monkeypatch.setattr(winograd, "DIRECT_COST", 100)
@@ -65,10 +65,10 @@ def calls(request, monkeypatch):
 
 def chosen_operators():
     calls = [
-        operators.LayerCall(nn.Conv2d(8, 8, 3), (1, 8, 8, 8), 1),
-        operators.LayerCall(nn.Linear(8, 8), (1, 8), 1),
+        choice.LayerCall(nn.Conv2d(8, 8, 3), (1, 8, 8, 8), 1),
+        choice.LayerCall(nn.Linear(8, 8), (1, 8), 1),
     ]
-    return operators.choose(calls, 8, bfloat16=False)
+    return choice.choose(calls, 8, bfloat16=False)
 
 
 def known():
@@ -373,8 +373,8 @@ def test_only_a_model_that_gains_is_intercepted(kind, blocks, width, is_replaced
 
     config = configure(make)
     learner = config.backbone.learner(config, load_problem(config), "float32", "cpu")
-    assert bool(learner._faster_operators(512)) is is_replaced
-    assert not learner._faster_operators(1)
+    assert bool(learner._faster_operators(512).kernels) is is_replaced
+    assert not learner._faster_operators(1).kernels
 
 
 @pytest.mark.parametrize(
@@ -388,6 +388,7 @@ def test_only_a_model_that_gains_is_intercepted(kind, blocks, width, is_replaced
         (nn.GRU(256, 256, batch_first=True), (1, 20, 256), {}, "flag"),
         (nn.GRU(256, 256), (20, 1, 256), {"in_hook": True}, "nothing"),
         (nn.Conv2d(32, 64, 5, padding=2), (1, 64, 14, 14), {}, "flag"),
+        (nn.Conv2d(512, 512, 3, stride=2, padding=1), (1, 512, 1, 1), {}, "flag"),
         (nn.Conv2d(6, 16, 5), (1, 16, 10, 10), {}, "nothing"),
         (nn.Linear(1024, 1024), (1, 1024), {"bfloat16": True}, "nothing"),
         (nn.Linear(8, 8), (1, 8), {"bfloat16": True, "has_attention": True}, "operators"),
@@ -395,9 +396,9 @@ def test_only_a_model_that_gains_is_intercepted(kind, blocks, width, is_replaced
 )
 def test_the_choice_where_mkl_is_slow(layer, shape, options, expected, monkeypatch):
     pretend(monkeypatch, "slow mkl")
-    monkeypatch.setattr(operators, "cpu_has_bfloat16", lambda: True)
-    calls = [operators.LayerCall(layer, shape, 1)]
-    chosen = operators.choose(calls, 32, **{"bfloat16": False} | options)
+    monkeypatch.setattr(choice, "cpu_has_bfloat16", lambda: True)
+    calls = [choice.LayerCall(layer, shape, 1)]
+    chosen = choice.choose(calls, 32, **{"bfloat16": False} | options)
     assert ("operators" if chosen.kernels else "flag" if chosen else "nothing") == expected
 
 
@@ -421,7 +422,7 @@ def test_mkl_is_slow_only_on_amd_with_avx512(vectors, is_amd, expected, monkeypa
 
 
 def test_emulated_bfloat16_rounds_like_pytorchs_kernels(monkeypatch):
-    monkeypatch.setattr(operators, "cpu_has_bfloat16", lambda: False)
+    monkeypatch.setattr(choice, "cpu_has_bfloat16", lambda: False)
     torch.manual_seed(0)
     left, right, images = torch.randn(20, 64), torch.randn(64, 30), torch.randn(2, 8, 6, 6)
 
@@ -429,7 +430,7 @@ def test_emulated_bfloat16_rounds_like_pytorchs_kernels(monkeypatch):
         with torch.autocast("cpu", torch.bfloat16):
             return left @ right, F.conv2d(images, images[:, :, :3, :3])
 
-    with operators.replacing(operators.choose([], 1, bfloat16=True)):
+    with operators.replacing(choice.choose([], 1, bfloat16=True)):
         emulated = results()
     torch.testing.assert_close(emulated, results(), rtol=2**-7, atol=2**-10)
     assert (emulated[0] == results()[0]).float().mean() > 0.95
@@ -445,7 +446,7 @@ def test_emulated_bfloat16_rounds_like_pytorchs_kernels(monkeypatch):
     ],
 )
 def test_bfloat16_keeps_the_fast_paths(make, alone, path, native, monkeypatch):
-    monkeypatch.setattr(operators, "cpu_has_bfloat16", lambda: native)
+    monkeypatch.setattr(choice, "cpu_has_bfloat16", lambda: native)
     monkeypatch.setattr(direct, "MIN_WEIGHTS_ALONE", alone)
     settings = {"data.clients": 2, "data.partition": "iid", "local.batch_size": 40, "rounds": 1}
     config = configure(make, precision="bfloat16", **settings)
