@@ -141,9 +141,10 @@ def test_the_flag_lasts_until_the_last_thread_has_left():
 
 
 def products_with_options():
-    total, left, right = (torch.arange(64.0).add(shift).sin().view(8, 8) for shift in range(3))
+    # PyTorch does not give products up to 16 × 16 × 16 to oneDNN.
+    total, left, right = (torch.arange(576.0).add(shift).sin().view(24, 24) for shift in range(3))
     results = []
-    for options in {}, {"alpha": 2}, {"beta": 0.5}:
+    for options in {}, {"alpha": -0.3}, {"beta": 0.5}, {"beta": 0, "alpha": 2}:
         results += [
             torch.addmm(total[0], left, right, **options),
             torch.baddbmm(total[None], left[None], right[None], **options),
