@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import threading
 from functools import cache
+from typing import Any
 
 import torch
 
@@ -26,6 +27,8 @@ class _OneDNNProducts:
     """A context in which oneDNN computes the products. Several threads may be inside at once."""
 
     def __init__(self) -> None:
+        backend: Any = torch.backends.mkldnn
+        self.settings = backend.matmul
         self.lock = threading.Lock()
         # Unlike a counter, a set recovers if Ctrl-C keeps a thread from leaving.
         self.threads: set[int] = set()
@@ -34,15 +37,15 @@ class _OneDNNProducts:
     def __enter__(self) -> None:
         with self.lock:
             if not self.threads:
-                self.previous = torch.backends.mkldnn.matmul.fp32_precision
+                self.previous = self.settings.fp32_precision
             self.threads.add(threading.get_ident())
-            torch.backends.mkldnn.matmul.fp32_precision = ONEDNN_PRECISION
+            self.settings.fp32_precision = ONEDNN_PRECISION
 
     def __exit__(self, *_: object) -> None:
         with self.lock:
             self.threads.discard(threading.get_ident())
             if not self.threads:
-                torch.backends.mkldnn.matmul.fp32_precision = self.previous
+                self.settings.fp32_precision = self.previous
 
 
 in_onednn = _OneDNNProducts()
