@@ -1,7 +1,8 @@
 # `make sweep` runs the example sweep and `make test` tests every feature. Each target first
-# installs the pinned packages that it needs into .venv. PYTHON=python3.12 selects another Python,
-# and TORCH_BUILD=cpu selects PyTorch without CUDA.
-PYTHON ?= python3
+# installs the pinned packages that it needs into .venv. PYTHON=PATH selects the interpreter, and
+# TORCH_BUILD=cpu selects PyTorch without CUDA.
+PYTHON_VERSION := $(shell cat .python-version)
+PYTHON ?= python$(PYTHON_VERSION)
 VENV := .venv
 BIN := $(VENV)/bin
 ARGS ?=
@@ -20,7 +21,9 @@ PYTEST := $(ALLOCATOR) $(BIN)/python -m pytest --numprocesses=$(TEST_PROCESSES) 
 unexport PYTHONDONTWRITEBYTECODE
 
 # Another build of PyTorch needs other CUDA packages than the pinned ones, and selects them itself.
-PINS := $(if $(TORCH_BUILD),$(VENV)/constraints-without-cuda.txt,constraints.txt)
+# The builds for CUDA 12 end before the pinned PyTorch, so they take the last version that exists.
+UNPINNED := cuda-|nvidia-$(if $(filter cu12%,$(TORCH_BUILD)),|torch|triton)
+PINS := $(if $(TORCH_BUILD),$(VENV)/constraints-$(TORCH_BUILD).txt,constraints.txt)
 PIP := $(BIN)/python -m pip install --disable-pip-version-check --constraint $(PINS)
 UV := PATH="$(abspath $(BIN)):$$PATH" uv pip install --python $(BIN)/python --constraint $(PINS)
 # uv is several times as fast as pip, but reads neither pip's configuration nor PIP_ARGS.
@@ -60,31 +63,34 @@ docs: $(VENV)/dev-installed
 
 constraints: $(VENV)/dev-installed
 	@head -3 constraints.txt > $(VENV)/constraints.txt
-	@$(BIN)/uv pip compile --quiet --universal --python-version 3.10 --all-extras --no-header \
+	@$(BIN)/uv pip compile --quiet --universal --python $(BIN)/python --all-extras --no-header \
 		--no-annotate $(ARGS) pyproject.toml --output-file constraints.txt
 	@cat constraints.txt >> $(VENV)/constraints.txt
 	@mv $(VENV)/constraints.txt constraints.txt
 
 # Without python3-venv, or after Ctrl-C, the environment has an interpreter but no pip. After its
 # Python was removed, it has no interpreter. It is then created again, and so are its packages.
-HAS_INSTALLER := test -x $(BIN)/python && { test -x $(BIN)/pip || command -v uv > /dev/null; }
+HAS_INSTALLER := test -x $(BIN)/python$(PYTHON_VERSION) && \
+	{ test -x $(BIN)/pip || command -v uv > /dev/null; }
 ifeq ($(shell $(HAS_INSTALLER) && echo yes),)
 .PHONY: $(VENV)/created
 endif
 
 $(VENV)/created:
-	@$(PYTHON) -c 'import sys; v = sys.version_info[:2]; sys.exit(0 if (3, 10) <= v < (3, 15) else \
-	"Python %d.%d is not supported. Select 3.10 to 3.14, as in: make PYTHON=python3.12" % v)'
+	@$(PYTHON) --version 2> /dev/null | grep -qF "Python $(PYTHON_VERSION)." || { echo "fedscale needs" \
+	"Python $(PYTHON_VERSION), which $(PYTHON) is not; install it, or name it with make PYTHON=PATH." >&2; exit 1; }
+	@test ! -x $(BIN)/python || test -x $(BIN)/python$(PYTHON_VERSION) || { echo "$(VENV) has another" \
+	"Python than $(PYTHON_VERSION); run make clean, and then this command again." >&2; exit 1; }
 	@echo "Creating $(VENV) ..."
 	@test -x $(BIN)/python || rm -f $(BIN)/python*
 	@$(HAS_INSTALLER) || $(PYTHON) -m venv $(VENV) || { echo "Python cannot create an environment;" \
-	"on Debian and Ubuntu, install python3-venv and run make again." >&2; exit 1; }
+	"on Debian and Ubuntu, install python$(PYTHON_VERSION)-venv and run make again." >&2; exit 1; }
 	@command -v uv > /dev/null || $(BIN)/python -m pip install --disable-pip-version-check \
 	--constraint constraints.txt $(PIP_ARGS) --quiet uv || true
 	@touch $@
 
-$(VENV)/constraints-without-cuda.txt: constraints.txt | $(VENV)/created
-	@grep -Ev '^(cuda|nvidia)-' $< > $@
+$(VENV)/constraints-$(TORCH_BUILD).txt: constraints.txt | $(VENV)/created
+	@grep -Ev '^($(UNPINNED))' $< > $@
 
 # Only these two packages come from PyTorch's index. The next step installs their dependencies.
 $(VENV)/torch-%: $(PINS) $(VENV)/created

@@ -82,11 +82,16 @@ rsync_filter: [.dockerignore]
 
 setup_commands:
     # Ray runs these commands on a terminal at which nobody types, so none may ask a question.
+    # The image's Python is too old for fedscale, and only installs uv, which downloads a newer one.
     - >-
-        test -x ~/fedscale-venv/bin/pip || python3 -m venv ~/fedscale-venv ||
+        test -x ~/fedscale-venv/bin/python3.14 || python3 -m venv --clear ~/fedscale-uv ||
         (sudo apt-get -qq update && sudo DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1
         apt-get -qq -y -o DPkg::Lock::Timeout=300 install python3-venv
-        && python3 -m venv --clear ~/fedscale-venv)
+        && python3 -m venv --clear ~/fedscale-uv)
+    - >-
+        test -x ~/fedscale-venv/bin/python3.14 ||
+        (~/fedscale-uv/bin/pip install --quiet --no-input -c ~/fedscale/constraints.txt uv &&
+        ~/fedscale-uv/bin/uv venv --quiet --clear --seed --python 3.14 ~/fedscale-venv)
     # Set the environment, authentication and results location for every shell, including `ray exec`.
     - >-
         echo 'source ~/fedscale-venv/bin/activate;
@@ -96,11 +101,9 @@ setup_commands:
     - >-
         echo 'export LD_LIBRARY_PATH=$(echo "$LD_LIBRARY_PATH" | tr : "\n" |
         grep -v ^/usr/local/cuda | paste -sd :)' >> ~/.fedscale.sh
-    # The pip that comes with the system's Python may be years older than the pinned packages.
-    - python -m pip install --quiet --no-input --upgrade pip
     # Add further extras (such as wandb) and packages here, so that every node gets them.
-    - cd ~/fedscale && python -m pip install --quiet --no-input -c constraints.txt boto3==1.44.8 -e ".[language,huggingface]"
-    - python -c 'import importlib.metadata as m; assert m.version("ray") == "2.60.0", m.version("ray")'
+    - cd ~/fedscale && python -m pip install --quiet --no-input -c constraints.txt boto3==1.45.15 -e ".[language,huggingface]"
+    - python -c 'import importlib.metadata as m; assert m.version("ray") == "2.61.0", m.version("ray")'
 head_setup_commands: []  # Ray's default would call pip again, without the pinned versions.
 
 # Ray reports even that usage statistics are disabled, unless the report URL is empty.

@@ -152,7 +152,7 @@ def pooling_variants(base: Architecture) -> Iterator[Architecture]:
         variant = Architecture(base.name, base.arguments | pooling)
         try:
             variant.outline()
-        except (TypeError, AssertionError, ValueError):
+        except TypeError, AssertionError, ValueError:
             continue  # timm does not offer it.
         yield variant
 
@@ -197,7 +197,7 @@ class Export:
             try:
                 with torch.no_grad():
                     model(self.pixels(side)[:1])
-            except (AssertionError, RuntimeError):
+            except AssertionError, RuntimeError:
                 model.set_input_size(img_size=(side, side))
         return model.eval()
 

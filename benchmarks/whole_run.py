@@ -33,10 +33,10 @@ from rich.table import Table
 
 import fedscale as fs
 from fedscale.config import RunConfig
-from fedscale.core.torch_internals import cpu_has_bfloat16
 from fedscale.engine import orchestrator
 from fedscale.engine.problems import load_problem, partition_data
 from fedscale.engine.rounds.execution import PendingStep, StepExecutor
+from fedscale.models.fast.processor import cpu_has_bfloat16
 
 sys.path.append(str(peers.SCRIPTS))
 import whole

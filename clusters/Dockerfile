@@ -1,5 +1,5 @@
 # This tag has CUDA 12.1 and cuDNN 8, which go unused: PyTorch brings its own libraries.
-FROM rayproject/ray:2.60.0-py311-gpu
+FROM rayproject/ray:2.61.0-py314-gpu
 # Ray reports even that usage statistics are disabled, unless the report URL is empty.
 ENV RAY_USAGE_STATS_ENABLED=0 RAY_USAGE_STATS_REPORT_URL=""
 # Without this file Ray's head node queries cloud metadata services.

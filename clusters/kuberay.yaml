@@ -18,7 +18,7 @@ spec:
     --results s3://YOUR-BUCKET/fedscale
   shutdownAfterJobFinishes: true
   rayClusterSpec:
-    rayVersion: "2.60.0"
+    rayVersion: "2.61.0"
     enableInTreeAutoscaling: true
     authOptions: {mode: token}
     headGroupSpec:

@@ -1,5 +1,5 @@
-# A Ray cluster on your own machines. They need passwordless SSH, a shared disk and the same Python
-# (3.10 to 3.14; on Debian and Ubuntu also python3-venv). Fill in their addresses and SHARED-DISK,
+# A Ray cluster on your own machines. They need passwordless SSH, a shared disk and python3.14
+# (on Debian and Ubuntu also python3.14-venv). Fill in their addresses and SHARED-DISK,
 # then run in the project folder:
 #
 #   ray get-auth-token --generate > /dev/null
@@ -31,7 +31,9 @@ rsync_exclude: []
 rsync_filter: [.dockerignore]
 
 setup_commands:
-    - test -x ~/fedscale-venv/bin/pip || python3 -m venv ~/fedscale-venv
+    - >-
+        (test -x ~/fedscale-venv/bin/python3.14 && test -x ~/fedscale-venv/bin/pip) ||
+        python3.14 -m venv --clear ~/fedscale-venv
     - >-
         echo 'source ~/fedscale-venv/bin/activate;
         export RAY_AUTH_MODE=token FEDSCALE_RESULTS=file:///SHARED-DISK/fedscale' > ~/.fedscale.sh &&
@@ -40,7 +42,7 @@ setup_commands:
     - python -m pip install --quiet --no-input --upgrade pip
     # Add further extras (such as wandb) and packages here, so that every node gets them.
     - cd ~/fedscale && python -m pip install --quiet --no-input -c constraints.txt -e ".[language,huggingface]"
-    - python -c 'import ray; assert ray.__version__ == "2.60.0", ray.__version__'
+    - python -c 'import ray; assert ray.__version__ == "2.61.0", ray.__version__'
 
 # Autoscaler 2, the default of `ray up`, never starts the workers of the `local` provider.
 # Ray reports even that usage statistics are disabled, unless the report URL is empty.

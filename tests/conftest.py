@@ -8,6 +8,8 @@ from contextlib import suppress
 
 # Set before NumPy and PyTorch load: thread contention makes parallel tests ten times slower.
 os.environ["OMP_NUM_THREADS"] = "1"
+# This is enough for a slow mirror. The Hub's HTTP client fails with a timeout of several weeks.
+os.environ["HF_HUB_ETAG_TIMEOUT"] = "300"
 
 import numpy as np
 import pytest

@@ -17,19 +17,14 @@ jobs:
   linux:
     runs-on: ubuntu-24.04
     timeout-minutes: 40
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.14"]  # The run IDs of custom code in tests/released need 3.11.
     env:
       TORCH_BUILD: cpu
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - run: make lint
-        if: matrix.python == '3.11'
       # With CI set, a test that lacks a Debian package would fail instead of being skipped.
       - run: env -u CI make test
 
@@ -40,6 +35,6 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       - run: make sweep ARGS="--seeds 0 rounds=2"
       - run: .venv/bin/fedscale doctor

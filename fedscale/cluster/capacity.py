@@ -381,7 +381,7 @@ def _autoscaler_limits(address: str) -> tuple[list[dict[str, Any]], int]:
     try:
         content = json.loads(path.read_text())  # `ray up` writes JSON, despite the file's suffix.
         return list(content["available_node_types"].values()), content["max_workers"]
-    except (ValueError, KeyError):  # not written by `ray up`
+    except ValueError, KeyError:  # not written by `ray up`
         return [], 0
 
 

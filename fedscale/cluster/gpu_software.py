@@ -85,7 +85,7 @@ def _cudnn_folder() -> Path | None:
     try:
         cudnn = ctypes.CDLL(_CUDNN, mode=os.RTLD_NOLOAD)
         ctypes.CDLL("libdl.so.2").dladdr(cudnn.cudnnGetVersion, ctypes.byref(info))
-    except (OSError, AttributeError):  # This build of PyTorch has no cuDNN.
+    except OSError, AttributeError:  # This build of PyTorch has no cuDNN.
         return None
     return Path(os.fsdecode(info.file)).parent
 

@@ -9,13 +9,10 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
 
 from fedscale.cluster.node_check import on_node
 from fedscale.core import machine
 from fedscale.core.part import ConfigError
-
-Answer = TypeVar("Answer")
 
 PROBE_TIMEOUT_S = 120.0
 """The time that a node has to import PyTorch and describe its GPUs."""
@@ -49,7 +46,7 @@ def has_exclusive_gpu(address: str) -> bool:
     return any(_ask_gpu_nodes(address, _has_exclusive_gpu))
 
 
-def _ask_gpu_nodes(address: str, question: Callable[[], Answer]) -> list[Answer]:
+def _ask_gpu_nodes[Answer](address: str, question: Callable[[], Answer]) -> list[Answer]:
     """Call a function on each running node with a GPU; return the answers that arrive in time."""
     if address == "local":
         return [question()]

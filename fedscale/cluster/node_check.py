@@ -186,5 +186,5 @@ def _versions() -> dict[str, str]:
 def _is_installed(package: str) -> bool:
     try:
         return importlib.util.find_spec(package) is not None
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         return False

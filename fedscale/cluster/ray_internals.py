@@ -285,7 +285,7 @@ def diagnose_cluster(address: str, remedy: str) -> str:
             return f"no Ray cluster answers there; {remedy}"
         try:
             nodes = GcsClient(address=address).get_all_node_info(timeout=5)
-        except (AttributeError, TypeError):  # the interface has changed
+        except AttributeError, TypeError:  # the interface has changed
             raise
         except Exception as error:  # the cluster has just shut down
             return f"the cluster does not answer: {' '.join(str(error).split())[:200]}"
@@ -303,7 +303,7 @@ def _probe(client_class: Any, address: str) -> str:
     try:
         # A cluster ID has 28 bytes, written in hexadecimal.
         client_class(address=address, cluster_id="ab" * 28).check_alive([], timeout=3)
-    except (AttributeError, TypeError):  # the interface has changed
+    except AttributeError, TypeError:  # the interface has changed
         raise
     except Exception as error:  # Ray raises several private exception types
         return str(error)

@@ -63,7 +63,7 @@ def reachable(address: str) -> bool:
                 reply += more
             # The fourth byte of a frame is its type. An HTTP/2 server answers with SETTINGS too.
             return reply[3:4] == settings_frame[3:4]
-    except (OSError, ValueError, OverflowError):
+    except OSError, ValueError, OverflowError:
         return False
 
 
@@ -74,7 +74,7 @@ def running_cluster() -> str:
         root = os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp"
         try:  # `ray start` writes the address of its cluster to this file.
             address = (Path(root) / "ray" / "ray_current_cluster").read_text().strip()
-        except (OSError, ValueError):  # no cluster, or another user's
+        except OSError, ValueError:  # no cluster, or another user's
             return ""
     problem = _diagnose(address)
     return "" if problem else address

@@ -46,7 +46,7 @@ def missing_class(file: str) -> str:
     """
     try:
         tree = ast.parse(Path(file).expanduser().read_bytes())
-    except (OSError, SyntaxError, ValueError):
+    except OSError, SyntaxError, ValueError:
         tree = ast.parse("")
     classes = [node for node in tree.body if isinstance(node, ast.ClassDef) and node.bases]
     algorithms = [node for node in classes if "Algorithm" in ast.unparse(node.bases[0])]

@@ -65,7 +65,7 @@ def _own_field_help(kind: type) -> dict[str, str]:
     """Return the docstrings of the fields that a class declares itself."""
     try:
         (tree,) = ast.parse(textwrap.dedent(inspect.getsource(kind))).body
-    except (OSError, TypeError, SyntaxError, ValueError):
+    except OSError, TypeError, SyntaxError, ValueError:
         return {}
     if not isinstance(tree, ast.ClassDef):
         return {}

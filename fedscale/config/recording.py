@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 from weakref import WeakKeyDictionary
 
@@ -53,7 +53,7 @@ def recording(
         experiment: A hash of the sweep's definition.
         is_grid: Whether the command is a sweep without a search or tuning.
     """
-    time = datetime.now(timezone.utc).isoformat(timespec="microseconds")
+    time = datetime.now(UTC).isoformat(timespec="microseconds")
     configs = list(configs)
     snapshots = {}
     project = commands.file_digest(os.fsencode(os.getcwd()))[:16]

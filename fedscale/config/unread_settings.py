@@ -118,7 +118,7 @@ def _may_read_all(method: FunctionType) -> bool:
         return True
     try:
         tree = ast.parse(textwrap.dedent(inspect.getsource(code)))
-    except (OSError, SyntaxError):
+    except OSError, SyntaxError:
         return True
     owners = {node.value for node in ast.walk(tree) if isinstance(node, ast.Attribute)}
     uses = (node for node in ast.walk(tree) if isinstance(node, ast.Name))

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import re
 from functools import lru_cache
-from typing import TypeVar, cast
-
-Value = TypeVar("Value")
+from typing import cast
 
 HIDDEN = "HIDDEN"
 SECRET_NAME = (
@@ -78,7 +76,7 @@ def is_placeholder(name: str, value: object) -> bool:
     return isinstance(value, str) and value == HIDDEN and is_secret(name, value)
 
 
-def public_value(name: str, value: Value) -> Value:
+def public_value[Value](name: str, value: Value) -> Value:
     """Return a setting's value as it may be stored or printed, and remember it if it is secret."""
     if not isinstance(value, str):
         return value
@@ -99,7 +97,7 @@ def contains_secret(content: bytes) -> bool:
     return any(secret.encode(errors="replace") in content for secret in tuple(_known_secrets))
 
 
-def without_credentials(value: Value) -> Value:
+def without_credentials[Value](value: Value) -> Value:
     """Return a text without secret settings and the credentials of URIs; keep other values."""
     if not isinstance(value, str):
         return value

@@ -211,7 +211,7 @@ def parameters(
 def _signature(factory: Callable[..., Any]) -> inspect.Signature:
     try:
         return inspect.signature(factory, eval_str=True)
-    except (NameError, AttributeError, TypeError, SyntaxError):  # unresolvable annotations
+    except NameError, AttributeError, TypeError, SyntaxError:  # unresolvable annotations
         return signatures.signature(factory)
 
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import wraps
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 
 @contextmanager
@@ -61,10 +61,8 @@ else:
     nx = _Lazy("networkx")
     special = _Lazy("scipy.special")
 
-Function = TypeVar("Function", bound=Callable[..., Any])
 
-
-def no_grad(function: Function) -> Function:
+def no_grad[Function: Callable[..., Any]](function: Function) -> Function:
     """Decorate a function with `torch.no_grad`, without importing PyTorch until it is called."""
 
     @wraps(function)
@@ -75,7 +73,7 @@ def no_grad(function: Function) -> Function:
     return inner  # type: ignore[return-value]
 
 
-def with_float32_default(function: Function) -> Function:
+def with_float32_default[Function: Callable[..., Any]](function: Function) -> Function:
     """Decorate a function to run in PyTorch's default modes, whatever its caller has set.
 
     The default dtype is float32, the default device is the CPU, gradients are enabled, and

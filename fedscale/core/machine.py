@@ -27,10 +27,13 @@ CGROUP_MEMBERSHIP = Path("/proc/self/cgroup")
 """File that lists the cgroups of this process."""
 GPU_FILES = ("nvidia", "nvhost", "nvmap", "kfd", "dxg")
 """Prefixes of GPU device files in /dev: NVIDIA (including Jetson), AMD and WSL."""
-_TORCH_BUILDS = {12: "cu126", 13: "cu130"}
+_TORCH_BUILDS = {12: "cu126", 13: "cu132"}
 """PyTorch's build for each major CUDA version. It runs on every driver of that major version."""
-_TESTED_TORCH = {"torch": "2.14.1", "torchvision": "0.29.1"}
-"""The versions in constraints.txt. They have both builds, whereas later ones have no cu126."""
+_TORCH_VERSIONS = {
+    "cu126": {"torch": "2.14.1", "torchvision": "0.29.1"},
+    "cu132": {"torch": "2.16.0", "torchvision": "0.29.2"},
+}
+"""The last versions that have a build for CUDA 12, and the versions in constraints.txt."""
 _CAPABILITIES = {12: range(50, 100), 13: range(75, 1000)}
 """The compute capabilities that each of these builds supports; 75 stands for 7.5."""
 _CAPABILITY_ATTRIBUTES = (75, 76)
@@ -183,7 +186,7 @@ def _numbers(path: Path) -> tuple[float, ...]:
 def _lines(path: Path) -> list[str]:
     try:
         return path.read_text().splitlines()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
 
 
@@ -339,7 +342,7 @@ def _torch_install_command(build: str) -> str:
     if environment == CHECKOUT / ".venv" and (environment / "runtime-installed").exists():
         # `make` has to remember the build, or its next installation would restore the default.
         return shlex.join(["make", "-C", str(CHECKOUT), "install", f"TORCH_BUILD={build}"])
-    packages = [f"{name}=={release}+{build}" for name, release in _TESTED_TORCH.items()]
+    packages = [f"{name}=={release}+{build}" for name, release in _TORCH_VERSIONS[build].items()]
     index = f"https://download.pytorch.org/whl/{build}"
     return pip_command("install", *packages, "--index-url", index)
 

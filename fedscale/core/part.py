@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Protocol
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Protocol, Self
 
 import numpy as np
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
@@ -29,7 +29,6 @@ from fedscale.core.steps.step import Step
 
 if TYPE_CHECKING:  # These names only appear in annotations, so that editors can follow calls.
     import torch
-    from typing_extensions import Self
 
     from fedscale.core import component_types as types
 

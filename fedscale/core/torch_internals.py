@@ -15,7 +15,7 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import cache, wraps
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, ParamSpec
 
 import torch
 from torch import Tensor, nn
@@ -24,7 +24,6 @@ from fedscale.core.containers.mappings import without
 from fedscale.core.part import ConfigError
 
 _Arguments = ParamSpec("_Arguments")
-_Result = TypeVar("_Result")
 
 
 class UnsupportedTorchError(ConfigError):
@@ -38,14 +37,14 @@ def _unsupported(purpose: str, cause: object) -> UnsupportedTorchError:
     )
 
 
-def _needed_to(
+def _needed_to[Result](
     purpose: str,
-) -> Callable[[Callable[_Arguments, _Result]], Callable[_Arguments, _Result]]:
+) -> Callable[[Callable[_Arguments, Result]], Callable[_Arguments, Result]]:
     """Make a function without a fallback raise `UnsupportedTorchError` if a name is missing."""
 
-    def decorate(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:
+    def decorate(function: Callable[_Arguments, Result]) -> Callable[_Arguments, Result]:
         @wraps(function)
-        def checked(*args: _Arguments.args, **kwargs: _Arguments.kwargs) -> _Result:
+        def checked(*args: _Arguments.args, **kwargs: _Arguments.kwargs) -> Result:
             try:
                 return function(*args, **kwargs)
             except (ImportError, AttributeError) as error:
@@ -60,7 +59,7 @@ def _find(path: str) -> Any:
     """Return the object at "module:name", or None if PyTorch lacks it."""
     try:
         return pkgutil.resolve_name(path)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return None
 
 
@@ -474,16 +473,6 @@ def onednn_pack(weight: Tensor) -> Tensor:
     """Return a linear layer's weight in oneDNN's layout."""
     packed: Tensor = torch.ops.mkldnn._reorder_linear_weight(weight, None)
     return packed
-
-
-@_needed_to("choose the precision")
-def cpu_has_bfloat16() -> bool:
-    """Return whether this CPU has native bfloat16 instructions."""
-    if hasattr(torch.cpu, "get_capabilities"):  # PyTorch 2.9 lacks this public function.
-        capabilities = torch.cpu.get_capabilities()
-        return bool(capabilities.get("avx512_bf16") or capabilities.get("amx_tile"))
-    checks = torch.cpu._is_avx512_bf16_supported, torch.cpu._is_amx_tile_supported
-    return any(is_supported() for is_supported in checks)
 
 
 def mersenne_state(words: Tensor) -> Tensor:

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, NamedTuple
+from typing import Annotated, Any, ClassVar, Literal, NamedTuple, Self
 
 import numpy as np
 from pydantic import BeforeValidator, Field, model_validator
@@ -46,9 +46,6 @@ from fedscale.data.partition.partitioning import Partition
 from fedscale.data.partition.refitting import with_training_means
 from fedscale.data.partition.shifts import Shift
 from fedscale.data.partition.split_result import checked_partition
-
-if TYPE_CHECKING:
-    from typing_extensions import Self
 
 Rows = list[np.ndarray]
 """One array of sample indices per client."""
@@ -718,7 +715,7 @@ class Data(Part):
                     self.name, *self._reading, self.train_size, test_clients=test_names
                 )
                 validation = dataset.validating(self.validation).test
-            except (ValueError, catalogue.DataUnavailableError):  # `load` reports the cause.
+            except ValueError, catalogue.DataUnavailableError:  # `load` reports the cause.
                 return False
             groups = dataset.train._groups
             assert groups is not None and validation._groups is not None

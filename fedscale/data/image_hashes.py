@@ -111,7 +111,7 @@ def _read(cache_file: Path | None) -> str:
         return ""
     try:
         digest = cache_file.read_text("ascii")
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
     return digest if len(digest) == _HASH_LENGTH and digest.isalnum() else ""
 

@@ -7,7 +7,7 @@ import re
 import traceback
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from fedscale.cluster import capacity
 from fedscale.core.machine import is_out_of_memory
@@ -21,8 +21,6 @@ _STORAGE_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ESTALE, errno.EN
 _SHORTAGE_ERRNOS = (errno.ENOMEM, errno.EMFILE)
 _SHORTAGE_TYPES = re.compile(r"(Memory|Connection\w*|Timeout)Error$")
 """Libraries such as Requests define these types again, without deriving them from Python's."""
-
-_Error = TypeVar("_Error", bound=BaseException)
 
 
 class Diagnosis(NamedTuple):
@@ -59,7 +57,7 @@ def diagnose(error: BaseException) -> Diagnosis:
     )
 
 
-def attach(error: _Error, diagnosis: Diagnosis) -> _Error:
+def attach[Error: BaseException](error: Error, diagnosis: Diagnosis) -> Error:
     """Return `error` with a diagnosis that travels with it to other processes."""
     vars(error)["_diagnosis"] = diagnosis
     return error

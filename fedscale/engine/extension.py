@@ -13,7 +13,7 @@ import sysconfig
 from collections.abc import Callable
 from functools import cache
 from types import FrameType
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from fedscale.algorithms.runtime.attribute_watcher import AttributeWatcher
@@ -29,8 +29,6 @@ UNOBSERVED = "may depend on rounds"
 _PACKAGE = os.path.dirname(os.path.dirname(__file__))
 _LIBRARIES = ("numpy", "pydantic", "ray", "torch")
 """The packages whose frames may lie between two of the engine's."""
-
-_Result = TypeVar("_Result")
 
 
 def observed_parts(run: RunConfig) -> list[Part]:
@@ -51,7 +49,7 @@ class CustomCodeWatcher:
         self._attribute_watchers = [AttributeWatcher(part) for part in self._parts]
         self._initial_variables = self._hash_variables()
 
-    def call(self, function: Callable[..., _Result], *args: Any) -> _Result:
+    def call[Result](self, function: Callable[..., Result], *args: Any) -> Result:
         """Return `function(*args)`, and note whether custom code reads the number of rounds."""
         if not self.is_active or self.has_read_rounds:
             return function(*args)
@@ -118,7 +116,7 @@ def watch_worker(worker: object, run: RunConfig) -> None:
     _watchers[worker] = CustomCodeWatcher(run)
 
 
-def call_watched(worker: object, function: Callable[..., _Result], *args: Any) -> _Result:
+def call_watched[Result](worker: object, function: Callable[..., Result], *args: Any) -> Result:
     """Return `function(*args)`, which does some of a worker's work."""
     watcher = _watchers.get(worker)
     return watcher.call(function, *args) if watcher else function(*args)

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from itertools import islice
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import numpy as np
 
@@ -102,7 +102,6 @@ RUN_ERRORS = (
 )
 """The errors that end a run with a message that the user can act on."""
 
-_Result = TypeVar("_Result")
 _Tables = dict[str, list[dict[str, Any]]]
 
 
@@ -303,7 +302,9 @@ class RoundOrchestrator:
     def _warn(self, *texts: str) -> None:
         self.warnings += [text for text in texts if text not in self.warnings]
 
-    def _with_recovery(self, work: Callable[[], _Result], retry: Callable[[], _Result]) -> _Result:
+    def _with_recovery[Result](
+        self, work: Callable[[], Result], retry: Callable[[], Result]
+    ) -> Result:
         """Call `work` and return its result, falling back to `retry` after a recoverable error."""
         try:
             # The first recoverable error is the death of a worker. `guarded` handles it by

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import TypeVar
 
 import numpy as np
 
@@ -28,8 +27,6 @@ MAX_RECEIVERS = 256
 _MAX_REMAINING_SENDERS = 0.7
 """Halving a group of receivers pays only if the half needs at most this share of the senders."""
 
-Ids = TypeVar("Ids", range, np.ndarray)
-
 
 def chunk_size(row_bytes: int, device: str = "cpu", min_clients: int | None = None) -> int:
     """Return how many clients to process at once, given `row_bytes` of state per client.
@@ -45,7 +42,7 @@ def chunk_size(row_bytes: int, device: str = "cpu", min_clients: int | None = No
     return min(MAX_CLIENTS, clients)
 
 
-def chunks(ids: Ids, size: int) -> list[Ids]:
+def chunks[Ids: (range, np.ndarray)](ids: Ids, size: int) -> list[Ids]:
     """Split client IDs into the fewest chunks of at most `size`, which are about equally large.
 
     For example, 10 clients with `size=4` give chunks of 3, 3 and 4 clients.

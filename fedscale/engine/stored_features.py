@@ -107,7 +107,7 @@ class _FeatureStore:
         """Return a stored block, unless it is missing, unreadable or outdated."""
         try:
             features = safetensors.torch.load(path.read_bytes())["features"]
-        except (FileNotFoundError, safetensors.SafetensorError):
+        except FileNotFoundError, safetensors.SafetensorError:
             return None
         # Published weights and libraries can change under the same settings.
         (expected,) = self._compute(rows[:1])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from fedscale.engine.client_actors import Pool, WorkerLostError
 from fedscale.engine.diagnosis import Diagnosis, attach, crashed_nodes
@@ -13,8 +13,6 @@ log = logging.getLogger(__name__)
 
 MAX_WORKER_LOSSES = 5
 """A run fails when it loses workers more often than this without reaching a checkpoint."""
-
-_Result = TypeVar("_Result")
 
 
 class WorkerGroup:
@@ -35,9 +33,9 @@ class WorkerGroup:
         answers = [self.pool.call(index, method, *args) for index, args in enumerate(arguments)]
         return [self.pool.get(answer) for answer in answers]
 
-    def guarded(
-        self, work: Callable[[], _Result], again: Callable[[], _Result] | None = None
-    ) -> _Result:
+    def guarded[Result](
+        self, work: Callable[[], Result], again: Callable[[], Result] | None = None
+    ) -> Result:
         """Return `work()`, replacing any worker that dies and then retrying.
 
         Retries call `again` if it is given, and `work` otherwise.

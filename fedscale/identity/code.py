@@ -25,10 +25,8 @@ from typing import Any, NamedTuple
 from fedscale.core.introspection.bytecode import referenced_names
 from fedscale.core.introspection.instructions import disassemble, unknown_instruction
 
-NO_OPS = {"CACHE", "EXTENDED_ARG", "NOP", "NOT_TAKEN", "PRECALL", "PUSH_NULL", "RESUME"}
+NO_OPS = {"CACHE", "EXTENDED_ARG", "NOP", "NOT_TAKEN", "PUSH_NULL", "RESUME"}
 """Instructions without an effect. Whether they appear can depend on line breaks."""
-EQUIVALENT_OPCODES = {"LOAD_METHOD": "LOAD_ATTR", "CALL_METHOD": "CALL_FUNCTION"}
-"""Equivalent instructions. The compiler picks one depending on where a module was imported."""
 SOURCE_ATTRIBUTES = {"__doc__", "__firstlineno__", "__static_attributes__"}
 """Class attributes that the compiler derives from the source text."""
 SIGNATURE_FLAGS = (
@@ -91,12 +89,7 @@ class _Bytecode(NamedTuple):
     """The instructions of each function."""
 
 
-_UNCONDITIONAL_JUMPS = {
-    "JUMP_FORWARD",
-    "JUMP_BACKWARD",
-    "JUMP_ABSOLUTE",
-    "JUMP_BACKWARD_NO_INTERRUPT",
-}
+_UNCONDITIONAL_JUMPS = {"JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT"}
 _cache: dict[int, tuple[CodeType, Code]] = {}
 """Normalized code by `id`. Each entry keeps its code object alive, so the `id` is not reused."""
 
@@ -137,8 +130,8 @@ def _collect_bytecode(code: CodeType) -> _Bytecode:
             lines += [opname, *nested.lines]
             constants += nested.constants
             bodies += nested.bodies
-        elif opname in ("LOAD_CONST", "RETURN_CONST", "LOAD_SMALL_INT", "KW_NAMES"):
-            lines.append("LOAD_CONST" if opname == "LOAD_SMALL_INT" else opname)
+        elif opname in ("LOAD_CONST", "LOAD_SMALL_INT"):
+            lines.append("LOAD_CONST")
             constants.append(value)
         else:
             lines.append(f"{opname} {value}")
@@ -155,7 +148,7 @@ def _disassemble(code: CodeType) -> tuple[list[Instruction], list[Any]]:
     cells = {*code.co_cellvars, *code.co_freevars}
     jumps = {dis.opname[opcode] for opcode in (*dis.hasjrel, *dis.hasjabs)}
     for index, (opname, value) in enumerate(instructions):
-        if opname == "LOAD_FAST" and value in cells:  # Python 3.13's form of LOAD_CLOSURE
+        if opname == "LOAD_FAST" and value in cells:  # It loads the cell for a closure.
             instructions[index] = Instruction("LOAD_CLOSURE", value)
         elif opname in jumps:
             instructions[index] = Instruction(opname, index_by_offset.get(value, 0))
@@ -183,7 +176,7 @@ def _effective_instructions(code: CodeType) -> tuple[list[Instruction], dict[int
             continue
         if _stores_source_attribute(instruction):
             continue
-        opname = EQUIVALENT_OPCODES.get(instruction.opname, instruction.opname)
+        opname = instruction.opname
         instructions.append(Instruction(opname, instruction.argval))
     return instructions, index_by_offset
 
@@ -228,8 +221,7 @@ def _exception_table(code: CodeType, index_by_offset: dict[int, int], end: int) 
     """Return the bytecode ranges of a function's `try` blocks and their handlers, for hashing.
 
     Each range is [start, stop, *handler] in instruction indices, and `end` is the number of
-    instructions. Adjacent ranges with the same handler are merged. The result is empty before
-    Python 3.11.
+    instructions. Adjacent ranges with the same handler are merged.
     """
     merged: list[list[int]] = []
     for entry in getattr(dis.Bytecode(code), "exception_entries", ()):
@@ -321,7 +313,7 @@ def compile_file(
     """Compile a file, and return all its code objects by name and first line."""
     try:
         pending = [compile(source, file, "exec", future, dont_inherit=True, optimize=optimize)]
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return {}
     codes = {}
     while pending:

@@ -31,7 +31,7 @@ def cached_file_sha256(path: str) -> str:
     try:
         status = os.stat(path)
         return _cached(path, status.st_size, status.st_mtime_ns) if os.path.isfile(path) else ""
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
 
 

@@ -92,7 +92,7 @@ def _literal_assignments(statements: Iterable[ast.stmt]) -> Iterator[tuple[str, 
 def _is_literal(expression: ast.expr) -> bool:
     try:
         ast.literal_eval(expression)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return False
     return True
 

@@ -160,7 +160,7 @@ def _import(name: str) -> ModuleType | str:
         if name not in sys.modules and _is_missing_or_installed(name):
             return name
         module = importlib.import_module(name)
-    except (Exception, SystemExit):  # The error appears when the user's function runs the import.
+    except Exception, SystemExit:  # The error appears when the user's function runs the import.
         return name
     return name if is_installed_module(vars(module)) else module
 

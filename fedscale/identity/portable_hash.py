@@ -58,7 +58,7 @@ class _SourceWalk(Walk):
         if is_importable_from_package(function):
             return description
         if modules.is_installed_module(function.__globals__):  # such as a decorator's wrapper
-            text = f"{function.__globals__.get('__name__')}.{function.__code__.co_name}"
+            text = _wrapper_name(function)
         else:
             text = _source_text(function.__code__)
         children = [child for child in description.parts if child[0] != "a constant"]
@@ -71,6 +71,16 @@ class _SourceWalk(Walk):
             return description
         children = [child for child in description.parts if not _is_generated(*child)]
         return Description(f"dataclass {cls.__name__} {[name for name, _ in children]}", children)
+
+
+def _wrapper_name(function: FunctionType) -> str:
+    """Return the name of a function that an installed package has created."""
+    module, name = function.__globals__.get("__name__"), function.__code__.co_name
+    # Recent versions of PyTorch name a wrapper after its context, such as `no_grad`. The context is
+    # hashed anyway, and stored hashes have the names that all these wrappers had before.
+    if str(module).startswith("torch.") and "ctx_factory" in function.__code__.co_freevars:
+        name = "generator_context" if inspect.isgeneratorfunction(function) else "decorate_context"
+    return f"{module}.{name}"
 
 
 def _is_generated(name: str, member: Any) -> bool:

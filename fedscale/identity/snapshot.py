@@ -181,7 +181,7 @@ def _with_imports(namespaces: Iterable[_Namespace]) -> Iterator[tuple[_Namespace
 def _parse(content: bytes) -> ast.Module:
     try:
         return ast.parse(content)
-    except (SyntaxError, ValueError):  # The user is editing the file.
+    except SyntaxError, ValueError:  # The user is editing the file.
         return ast.parse("")
 
 
@@ -243,7 +243,7 @@ def _was_edited(namespace: _Namespace, content: bytes, functions: Iterable[Funct
     running = [each.__code__ for each in functions if each.__code__.co_filename == file]
     try:
         compiled = compile(content, file, "exec", dont_inherit=True)
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return True
     names = {each.co_name for each in running}
     on_disk = [code.normalize_bytecode(each) for each in _nested(compiled) if each.co_name in names]

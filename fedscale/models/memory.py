@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -22,7 +21,6 @@ MAX_SCALE = 4
 MAX_HALVINGS = 12
 """This many halvings reduce the passes of any large model to a single sample."""
 
-Result = TypeVar("Result")
 _scale = 1.0
 """This process's factor for GPU pass sizes."""
 _halvings = 0
@@ -56,7 +54,7 @@ def pass_size(size: int, device: torch.device) -> int:
     return max(1, int(size * _scale) // 2**_halvings)
 
 
-def retry_with_smaller_passes(
+def retry_with_smaller_passes[Result](
     work: Callable[[], Result], device: torch.device, buffers: Sequence[Tensor] = ()
 ) -> Result:
     """Call `work`, and repeat it with passes of half the size while the GPU runs out of memory.

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import lru_cache
 from itertools import accumulate, pairwise
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -40,8 +40,6 @@ CLIENTS_PER_PASS = 4
 UNLIMITED_AHEAD = 1024
 """A value for `ahead` that limits parallel passes only by the number of threads."""
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 _THREAD_PREFIX = "fedscale-pass"
 thread_count = 1
 
@@ -55,7 +53,7 @@ def use_threads(count: int) -> int:
     return previous
 
 
-def parallel_map(
+def parallel_map[Item, Result](
     work: Callable[[Item], Result],
     items: Iterable[Item],
     device: torch.device,

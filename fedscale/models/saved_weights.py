@@ -293,7 +293,7 @@ def _read_file(path: str) -> SavedWeights:
             return saved
         frozen = {name.removeprefix("fixed."): arrays[name] for name in arrays.keys() - models}
         return replace(saved, frozen=frozen)
-    except (SafetensorError, LookupError, ValueError):
+    except SafetensorError, LookupError, ValueError:
         raise StoreError(_NOT_A_MODEL) from None
     except MemoryError:
         raise StoreError(

@@ -172,7 +172,7 @@ def _summarize_array(value: Any) -> Any:
         stride = max(1, len(flat) // MAX_ITEMS)
         sample = flat[::stride].astype(np.float64)
         return np.append(sample, flat.sum(dtype=np.float64)), np.shape(value)
-    except (TypeError, ValueError, RuntimeError):  # not numeric, or a tensor inside vmap
+    except TypeError, ValueError, RuntimeError:  # not numeric, or a tensor inside vmap
         return None
 
 

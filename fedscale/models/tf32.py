@@ -7,7 +7,6 @@ still read them. This module therefore reads only the former, but sets both.
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from operator import attrgetter
@@ -21,10 +20,7 @@ _CPU_OPERATIONS = ("mkldnn.matmul", "mkldnn.conv", "mkldnn.rnn")
 
 def disable_for_cudnn() -> None:
     """Turn off TF32 for convolutions and recurrent layers, for which it is PyTorch's default."""
-    with warnings.catch_warnings():
-        # Only PyTorch 2.9 warns about the older flags, once per process.
-        warnings.filterwarnings("ignore", "Please use the new API settings to control TF32")
-        _set_precisions(_precisions() | {"cudnn.conv": "ieee", "cudnn.rnn": "ieee"})
+    _set_precisions(_precisions() | {"cudnn.conv": "ieee", "cudnn.rnn": "ieee"})
 
 
 @contextmanager

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from fedscale.core.lazy import torch
 
 TRANSFER_BYTES = 2**27
 """Tensors move to or from a GPU in flat buffers of up to this size, each with one wait."""
 
-Key = TypeVar("Key")
 
-
-def transfer_groups(values: Mapping[Key, Any]) -> Iterator[list[Key]]:
+def transfer_groups[Key](values: Mapping[Key, Any]) -> Iterator[list[Key]]:
     """Yield the keys of arrays or tensors that share a flat buffer; the others move singly."""
     keys_by_dtype: dict[Any, list[Key]] = {}
     for key, value in values.items():
@@ -30,7 +28,7 @@ def transfer_groups(values: Mapping[Key, Any]) -> Iterator[list[Key]]:
         yield from (group for group in groups if len(group) > 1)
 
 
-def to_host(values: Mapping[Key, Any]) -> dict[Key, Any]:
+def to_host[Key](values: Mapping[Key, Any]) -> dict[Key, Any]:
     """Return `values` with each GPU tensor replaced by a copy, which may be a view of a buffer."""
     on_gpu = {key: value for key, value in values.items() if getattr(value, "is_cuda", False)}
     moved: dict[Key, Any] = {}

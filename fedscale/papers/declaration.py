@@ -19,16 +19,16 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
-from typing import Literal, TypeAlias
+from typing import Literal
 
-Value: TypeAlias = bool | int | float | str
-Settings: TypeAlias = Mapping[str, Value]
+type Value = bool | int | float | str
+type Settings = Mapping[str, Value]
 """Run settings by dotted key, and what a cell shows: its "method", "measure" and "threshold"."""
-Heading: TypeAlias = tuple[str, ...]
+type Heading = tuple[str, ...]
 """A column's labels, from the top level down."""
-Position: TypeAlias = tuple[str, ...]
+type Position = tuple[str, ...]
 """A cell: the label of its row, followed by the heading of its column."""
-Pair: TypeAlias = tuple[Position, Position]
+type Pair = tuple[Position, Position]
 
 SEEDS = (0, 1, 2)
 NEVER = math.inf

@@ -37,5 +37,5 @@ def read_answers(folder: files.Place, run_id: str) -> list[list[str]]:
     content = files.read_bytes(place, max(of_attempts, default=f"{run_id}.json"))
     try:
         return [[str(row[name]) for name in FIELDS] for row in json.loads(content or b"[]")]
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         return []

@@ -185,7 +185,7 @@ def _as_number(bound: Any) -> float:
         return bound
     try:
         return float(bound)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return math.nan
 
 

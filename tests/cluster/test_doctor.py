@@ -27,7 +27,7 @@ def test_a_missing_driver_is_reported(tmp_path, monkeypatch):
         (0, 12020, "13.0", r"only CUDA 12\.2 and PyTorch needs 13\.0.*run: .*cu126"),
         (0, 11080, "13.0", r"only CUDA 11\.8; update the driver$"),
         (0, 12040, None, "no CUDA support.*cu126"),
-        (0, 13010, None, "no CUDA support.*cu130"),
+        (0, 13010, None, "no CUDA support.*cu132"),
         (803, 13000, "13.0", "CUDA error 803"),
         (100, 12020, "13.0", "^$"),  # A head node has the driver, but no GPU.
     ],
@@ -48,8 +48,8 @@ def test_the_remedy_fits_the_driver(monkeypatch, status, version, built_for, mes
     ("capability", "driver_version", "built_for", "remedy"),
     [
         ((12, 0), 12080, "13.0", "; update the driver to one for CUDA 13, which this GPU needs$"),
-        ((12, 0), 12080, "12.6", "; update the driver .* and then run: .*cu130"),
-        ((12, 0), 13000, "12.6", "; run: .*cu130"),
+        ((12, 0), 12080, "12.6", "; update the driver .* and then run: .*cu132"),
+        ((12, 0), 13000, "12.6", "; run: .*cu132"),
         ((7, 0), 12080, "13.0", "; run: .*cu126"),
         ((7, 0), 13000, None, "GPU, run: .*cu126"),
         ((3, 7), 12000, None, "look for a build"),
@@ -74,7 +74,7 @@ def test_the_remedy_fits_the_gpu_too(monkeypatch, capability, driver_version, bu
 def test_the_advised_pytorch_is_the_pinned_one(monkeypatch):
     monkeypatch.setattr("sys.prefix", "elsewhere")
     monkeypatch.setattr("importlib.metadata.version", lambda name: "2.16.0")
-    advised = re.findall(r"(\S+)\+cu126", machine._torch_install_command("cu126"))
+    advised = re.findall(r"(\S+)\+cu132", machine._torch_install_command("cu132"))
     pins = (Path(__file__).parents[2] / "constraints.txt").read_text().splitlines()
     assert len(advised) == 2 and set(advised) <= set(pins)
 
@@ -105,7 +105,7 @@ def test_gpus_without_kernels_are_not_used(monkeypatch, capabilities, architectu
     monkeypatch.setattr(torch.cuda, "get_arch_list", architectures.split)
     monkeypatch.setattr(torch.cuda, "get_device_capability", capabilities.__getitem__)
     monkeypatch.setattr(torch.cuda, "get_device_name", lambda index: "Some GPU")
-    monkeypatch.setattr(torch.version, "__version__", "2.14.1+cu130")
+    monkeypatch.setattr(torch.version, "__version__", "2.16.0+cu132")
     monkeypatch.setattr(machine, "_load_driver", lambda: None)
     monkeypatch.setattr(torch.version, "cuda", "13.0")
     started = {}

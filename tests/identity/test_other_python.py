@@ -45,7 +45,7 @@ def change_python(monkeypatch):
     """Return a function after which all code has other bytecode, as in a later Python."""
 
     def change():
-        monkeypatch.setitem(code.EQUIVALENT_OPCODES, "RETURN_VALUE", "RETURN")
+        monkeypatch.setattr(code, "NO_OPS", code.NO_OPS | {"RETURN_VALUE"})
         monkeypatch.setattr(code, "_cache", {})
         for module in (portable_hash, other_pythons):
             monkeypatch.setattr(module, "THIS_PYTHON", "3.99")
@@ -154,3 +154,9 @@ def test_an_older_release_is_not_reused_if_a_script_may_have_set_a_constant(
     change_python()
     mine.SCALE = 2.0
     assert run_id(mine.Mine) != original
+
+
+def test_a_decorator_of_pytorch_keeps_the_portable_hash_that_earlier_releases_stored():
+    file = Path(__file__).parents[1] / "released/326b504d/parts/gossip.py"
+    config = fs.preset(f"{file}:SlowMomentum", **SMALL)
+    assert portable_hash.portable_hash(type(config.algorithm)) == "1e3713779a161521"

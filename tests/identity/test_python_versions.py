@@ -1,7 +1,6 @@
 """Annotations and bytecode are read correctly in this Python, and safely in a later one."""
 
 import dis
-import sys
 from functools import partial
 from types import SimpleNamespace
 
@@ -25,8 +24,6 @@ SMALL = {"data.name": "synthetic", "data.synthetic_samples": 80, "data.clients":
 def defined(source):
     """Return the names that `source` defines, compiled anew so that no cache knows them."""
     namespace = {"__name__": "example", "fs": fs, "nn": nn, "torch": torch}
-    if sys.version_info < (3, 14) and "Undefined" in source:
-        source = "from __future__ import annotations\n" + source
     exec(source, namespace)
     return namespace
 

@@ -77,12 +77,11 @@ def resolve(python, machine):
 
 
 @pytest.mark.slow
-def test_pins_resolve_for_every_supported_python():
+def test_pins_resolve_for_both_architectures():
     """Resolving with all extras also covers installations without them."""
-    pythons = [f"3.{minor}" for minor in range(10, 15)]
-    declared = re.search(r'requires-python = "(.*)"', (ROOT / "pyproject.toml").read_text())
-    assert declared.group(1) == ">=3.10,<3.15"
-    cases = [(python, machine) for python in pythons for machine in ("x86_64", "aarch64")]
+    python = (ROOT / ".python-version").read_text().strip()
+    assert python in metadata.metadata("fedscale-sweeps")["Requires-Python"]
+    cases = [(python, machine) for machine in ("x86_64", "aarch64")]
     with ThreadPoolExecutor(4) as pool:
         reasons = dict(zip(cases, pool.map(resolve, *zip(*cases, strict=True)), strict=True))
     assert not any(reasons.values()), "\n".join(filter(None, reasons.values()))

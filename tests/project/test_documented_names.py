@@ -35,7 +35,7 @@ FILE_ENDINGS = "py|csv|json|md|npz|png|yaml|safetensors|parquet|tex|sh"
 def is_importable(name):
     try:
         pkgutil.resolve_name(re.sub(r"^fs\b", "fedscale", name))
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return False
     return True
 

@@ -61,6 +61,7 @@ def make(tmp_path):
     extras = 'pytest; extra == "dev"', 'mkdocs; extra == "docs"'
     publish(tmp_path / "built", "project", "1", "torch", "torchvision", *extras)
     shutil.copy(ROOT / "Makefile", tmp_path)
+    shutil.copy(ROOT / ".python-version", tmp_path)
     (tmp_path / "pyproject.toml").write_text(PYPROJECT)
     (tmp_path / "backend.py").write_text(BACKEND)
     (tmp_path / "constraints.txt").write_text("torch==2.0\ntorchvision==1.0\ncuda-toolkit==13\n")
@@ -129,15 +130,25 @@ def test_pip_installs_if_uv_fails(make, tmp_path):
 
 
 @pytest.mark.slow
-def test_an_older_cuda_build_gets_its_own_cuda_packages(make, tmp_path):
+def test_an_older_cuda_build_gets_its_own_version_and_cuda_packages(make, tmp_path):
     index = tmp_path / "cu126"
-    publish(index, "torch", "2.0+cu126", "cuda-toolkit==12")
+    publish(index, "torch", "1.9+cu126", "cuda-toolkit==12")
     publish(index, "torchvision", "1.0+cu126")
     shutil.rmtree(tmp_path / "pypi/cuda-toolkit")
     publish(tmp_path / "pypi", "cuda-toolkit", "12")
     venv.create(tmp_path / ".venv", symlinks=True)
     installed = make("TORCH_BUILD=cu126", f"TORCH_INDEX={index.as_uri()}")
-    assert {"torch-2.0+cu126", "cuda_toolkit-12"} <= installed.keys()
+    assert {"torch-1.9+cu126", "cuda_toolkit-12"} <= installed.keys()
+
+
+def test_another_python_is_refused_with_a_remedy(make, tmp_path):
+    with pytest.raises(AssertionError, match=r"needs Python 3\.14, which absent is not"):
+        make("PYTHON=absent")
+    (tmp_path / ".venv/bin").mkdir(parents=True)
+    (tmp_path / ".venv/bin/python").symlink_to(sys.executable)
+    (tmp_path / ".venv/created").touch()
+    with pytest.raises(AssertionError, match=r"\.venv has another Python .* make clean"):
+        make()
 
 
 @pytest.mark.slow

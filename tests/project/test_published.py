@@ -4,7 +4,6 @@ import json
 import re
 import shlex
 import subprocess
-import sys
 
 import numpy as np
 import pytest
@@ -12,6 +11,7 @@ import pytest
 import fedscale
 from fedscale.config.methods import METHODS
 from tests.support import named_datasets, records
+from tests.support.recorded_hashes import use_recorded_hashes
 from tools.manual import dfrost_warm_start, headline, leaderboards, published, reproductions
 from tools.manual.heads import experiment as heads
 from tools.manual.published import Cell, Summary
@@ -60,7 +60,9 @@ def run_ids(cells):
 
 @pytest.mark.slow_except("compression_bytes", "fedopal_mu")
 @pytest.mark.parametrize("name", NAMES)
-def test_commands_resolve_to_the_recorded_run_ids(name, request):
+def test_commands_resolve_to_the_recorded_run_ids(name, request, monkeypatch):
+    if name in CUSTOM_CODE:
+        use_recorded_hashes(monkeypatch)
     if name.startswith("flamby"):
         request.getfixturevalue("hospitals")
     if name == "privacy_hospitals":
@@ -69,8 +71,7 @@ def test_commands_resolve_to_the_recorded_run_ids(name, request):
     assert summary.hardware and all(len(c.scores) == len(c.run_ids) for c in summary.cells)
     planned, recorded = run_ids(published.plan_cells(summary)), run_ids(summary.cells)
     assert planned.keys() == recorded.keys()
-    if name not in CUSTOM_CODE or sys.version_info[:2] == (3, 11):
-        assert planned == recorded, "See 'Publishing a result' in CONTRIBUTING.md."
+    assert planned == recorded, "See 'Publishing a result' in CONTRIBUTING.md."
 
 
 def test_a_changed_default_is_detected(monkeypatch):

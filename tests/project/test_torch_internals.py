@@ -181,7 +181,6 @@ INDISPENSABLE = {
     "tree_unflatten": "new models",
 }
 # Later versions of PyTorch have a public function instead.
-CPU_CHECKS = "_is_amx_tile_supported", "_is_avx512_bf16_supported"
 SLOW = {"compiled", "general prompts", "_should_skip_dynamo"}  # These import PyTorch's compiler.
 
 
@@ -202,7 +201,7 @@ usual_result = cache(train)
 
 
 def test_every_name_is_tested():
-    assert {*REPLACEABLE, *INDISPENSABLE, *CPU_CHECKS, "_engine_run_backward"} == torch_names.NAMES
+    assert {*REPLACEABLE, *INDISPENSABLE, "_engine_run_backward"} == torch_names.NAMES
 
 
 @pytest.mark.parametrize(("name", "run"), cases(REPLACEABLE))
@@ -227,12 +226,6 @@ def test_a_run_whose_gradients_cannot_be_counted_warns_and_trains_the_same():
     warning = pytest.warns(RuntimeWarning, match=re.escape(f"PyTorch {torch.__version__} "))
     with torch_names.hidden("_engine_run_backward"), warning:
         tabular.assert_close(train("momentum"), expected)
-
-
-@pytest.mark.parametrize("name", CPU_CHECKS)
-def test_the_precision_is_not_guessed(name):
-    with torch_names.hidden(name, "get_capabilities"), pytest.raises(fs.ConfigError, match=name):
-        torch_internals.cpu_has_bfloat16()
 
 
 def test_the_installed_pytorch_needs_no_fallback():

@@ -2,12 +2,13 @@
 
 import json
 import shutil
-import sys
 import tarfile
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+
+from tests.support.recorded_hashes import use_recorded_hashes
 
 
 @pytest.fixture(scope="session")
@@ -20,11 +21,15 @@ def unpack_release(tmp_path_factory):
         with tarfile.open(folder / "interrupted.tar.xz") as archive:
             archive.extractall(folder, filter="data")
         expected = json.loads((folder / "expected.json").read_text())
-        # Since ad9028a, run IDs hash custom bytecode, which differs between Python versions.
-        same_ids = version == "ff312ef" or tuple(expected["python"]) == sys.version_info[:2]
-        return SimpleNamespace(version=version, folder=folder, same_ids=same_ids, **expected)
+        return SimpleNamespace(version=version, folder=folder, **expected)
 
     return unpack
+
+
+@pytest.fixture
+def with_recorded_hashes(monkeypatch):
+    """Let `fs.preset` give the recorded run IDs, which hash another Python's bytecode."""
+    use_recorded_hashes(monkeypatch)
 
 
 @pytest.fixture

@@ -10,8 +10,6 @@ from record_release import analysis_tables
 @pytest.mark.usefixtures("without_ray", "without_figures")
 def test_tables_have_the_recorded_rows_and_columns(version, unpack_release, monkeypatch, capsys):
     release = unpack_release(version)
-    if not release.same_ids:
-        pytest.skip("the fixtures were recorded with another Python version")
     monkeypatch.chdir(release.folder)
     tables = analysis_tables()
     assert "rounds in total" not in capsys.readouterr().out, "nothing is trained again"

@@ -34,8 +34,6 @@ def test_the_earlier_code_can_be_restored(release):
 @pytest.mark.slow
 @pytest.mark.usefixtures("without_ray")
 def test_both_versions_are_reused_without_training(release):
-    if not release.same_ids:
-        pytest.skip("the run IDs were recorded with another Python version")
     script = runpy.run_path("stopped.py")
     earlier = [run_id for run_id, status in release.cleaned.items() if status != "current"]
     assert run_until(script["MAIN"], "cleaned") == 0

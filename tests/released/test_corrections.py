@@ -9,7 +9,7 @@ from torch import nn
 import fedscale as fs
 from fedscale.config.methods import METHODS
 from fedscale.store.migrations.corrections import CORRECTIONS, LAST_RELEASE
-from fedscale.store.migrations.stored_run import releases
+from fedscale.store.migrations.stored_run import StoredRun, releases
 from fedscale.store.searches import baselines
 from tests.support.corrections import faults
 
@@ -200,3 +200,24 @@ def test_a_device_file_is_suspect_only_with_the_settings_of_its_bugs(tmp_path):
 )
 def test_a_resumed_run_belongs_to_the_release_that_started_it(version, warnings, first):
     assert releases(json.dumps({"fedscale-sweeps": version}), warnings)[0] == first
+
+
+@pytest.mark.parametrize(
+    ("last", "earlier", "expected"),
+    [
+        ("0.10.0", [], {"3.14.8"}),
+        ("0.15.0", [], set()),
+        ("0.15.0", ["fedscale-sweeps 0.9.0, python 3.11.7"], {"3.11.7"}),
+        ("0.15.0", ["fedscale-sweeps 0.9.0"], {"3.14.8"}),
+        (
+            "0.15.0",
+            ["fedscale-sweeps 0.9.0, python 3.11.7", "fedscale-sweeps 0.10.0"],
+            {"3.11.7", "3.14.8"},
+        ),
+    ],
+)
+def test_a_resumed_run_knows_the_pythons_of_its_older_releases(last, earlier, expected):
+    versions = json.dumps({"fedscale-sweeps": last, "python": "3.14.8"})
+    warnings = "\n".join(f"started with other versions: {changed}" for changed in earlier)
+    run = StoredRun({"versions": versions, "warnings": warnings}, None, None)
+    assert run.pythons_before((0, 11)) == expected

@@ -51,9 +51,8 @@ def release(request, unpack_release):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("with_recorded_hashes")
 def test_custom_components_keep_their_run_ids(release, monkeypatch):
-    if not release.same_ids:
-        pytest.skip("the run IDs were recorded with another Python version")
     monkeypatch.chdir(release.folder)
     actual = {}
     recorded = {  # Components that use removed names are no longer kept.

@@ -32,14 +32,16 @@ VERSIONS = (
     "a083a885",
     "d54a5761",
 )
+WITHOUT_PORTABLE_HASH = VERSIONS[: VERSIONS.index("dade2ebb")]
+"""Only later releases store what another Python needs to recognize their custom code."""
 FOLDER = "results/interrupted"
 
 
 @pytest.fixture
 def release(request, unpack_release, without_figures, monkeypatch):
     release = unpack_release(request.param)
-    if not release.same_ids:
-        pytest.skip("the fixtures were recorded with another Python version")
+    if release.version in WITHOUT_PORTABLE_HASH:
+        request.getfixturevalue("with_recorded_hashes")
     monkeypatch.chdir(release.folder)
     release.script = runpy.run_path("interrupted.py")
     # The components of the other runs use removed names; see test_renamed_hooks.py.
@@ -63,6 +65,7 @@ def assert_same_rounds(rounds, expected, label):
 
 @pytest.mark.slow_except("dade2ebb")
 @pytest.mark.parametrize("release", VERSIONS[2:], indirect=True)
+@pytest.mark.usefixtures("with_recorded_hashes")
 def test_a_new_run_has_the_recorded_id_and_results(release):
     for label, expected in release.runs.items():
         run = fs.run(planned(release, label))
@@ -74,6 +77,7 @@ def test_a_new_run_has_the_recorded_id_and_results(release):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("release", VERSIONS[3:9], indirect=True)
+@pytest.mark.usefixtures("with_recorded_hashes")
 def test_models_train_as_they_did_on_every_path(release, monkeypatch):
     problems = []
     for label, expected in release.unstored.items():
@@ -256,6 +260,7 @@ def test_saved_models_and_stored_runs_predict_as_before(release):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("release", VERSIONS, indirect=True)
+@pytest.mark.usefixtures("with_recorded_hashes")
 def test_an_edited_model_is_neither_loaded_silently_nor_reused(release):
     source = release.folder / "parts/tiny.py"
     source.write_text(source.read_text().replace("AdaptiveAvg", "AdaptiveMax"))

@@ -3,7 +3,7 @@
 import json
 import re
 from contextlib import ExitStack
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
 import pytest
@@ -88,7 +88,7 @@ def test_a_piped_log_follows_the_sweep_until_it_ends(tmp_path, monkeypatch, caps
 
 def test_time_estimate_excludes_rounds_before_resume(tmp_path, capsys):
     """Two runs of 100 rounds started 10 minutes ago, one of them by resuming from round 80."""
-    now = datetime.now(timezone.utc)
+    now = datetime.now(UTC)
     since = (now - timedelta(minutes=10)).isoformat(timespec="seconds")
     begun = {}
     for seed, start, done in ((0, "2026-01-01T00:00:00+00:00", 98), (1, since, 20)):

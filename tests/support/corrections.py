@@ -1,6 +1,7 @@
 """Imitate the stored runs of earlier releases, and find the corrections that apply to them."""
 
 import json
+import platform
 from pathlib import Path
 
 import pyarrow as pa
@@ -24,8 +25,13 @@ def faults(config, release, *, source="", sizes=(), **columns):
 
 def backdate(folder, release, run_ids=None):
     """Make a sweep's runs look as if `release` had stored them, with the accuracy `WRONG_SCORE`."""
+
+    def older_versions(text):
+        text = text.replace(f'"{platform.python_version()}"', '"3.11.7"')
+        return text.replace(f'"{fs.__version__}"', f'"{release}"')
+
     changes = {
-        "runs": ("versions", lambda text: text.replace(f'"{fs.__version__}"', f'"{release}"')),
+        "runs": ("versions", older_versions),
         "rounds": ("accuracy_mean", lambda score: WRONG_SCORE),
     }
     for name, (column, change) in changes.items():

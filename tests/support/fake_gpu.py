@@ -108,7 +108,7 @@ def device_of(tensor):
     """Return a tensor's simulated device, which is the CPU unless it was marked."""
     try:
         return getattr(_storage(tensor), "place", CPU)
-    except (RuntimeError, NotImplementedError):  # The tensor has no storage.
+    except RuntimeError, NotImplementedError:  # The tensor has no storage.
         return CPU
 
 

@@ -26,6 +26,7 @@ exec env -i HOME="$PWD" ADDRESS=$machine {mark}=1 RAY_TMPDIR={root}/tmp {variabl
 ENVIRONMENT = {  # a fake virtual environment that forwards to the tests' interpreter
     "activate": 'PATH="$HOME/fedscale-venv/bin:{root}/bin:$PATH"\n',
     "pip": "",
+    "python3.14": "",
     "python": """#!/bin/bash
 [[ "$1 $2" == "-m pip" ]] && echo "$PWD: $*" >> ~/pip.log && exit
 exec "{python}" "$@"
@@ -61,7 +62,7 @@ def marked_processes(mark):
             parents[pid] = int((entry / "stat").read_text().rpartition(")")[2].split()[1])
             if f"\0{mark}=1\0".encode() in b"\0" + (entry / "environ").read_bytes():
                 pids.add(pid)
-        except (ValueError, OSError):  # not a process, or gone, or another user's
+        except ValueError, OSError:  # not a process, or gone, or another user's
             continue
     size = -1
     while size < len(pids):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from pydantic import BaseModel
 
@@ -24,10 +24,9 @@ else:
 
 PROTOCOLS = {"server": "fedavg", "gossip": "dpsgd", "push_sum": "sgp", "fedbuff": "fedbuff"}
 """For each `protocol` that a class may declare, the built-in method that gives its defaults."""
-Function = TypeVar("Function", bound=Callable[..., Any])
 
 
-def cached(function: Function) -> Function:
+def cached[Function: Callable[..., Any]](function: Function) -> Function:
     """Apply `lru_cache`, but keep the function's signature for type checkers."""
     return cast(Function, lru_cache(64)(function))
 

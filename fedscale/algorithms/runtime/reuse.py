@@ -144,7 +144,7 @@ class _Snapshot:
             try:
                 if type(layer) is not layer_class or recorded != current:
                     return False
-            except (RuntimeError, ValueError):
+            except RuntimeError, ValueError:
                 # An attribute has been replaced by a tensor or an array, for which the comparison
                 # has no single truth value.
                 return False

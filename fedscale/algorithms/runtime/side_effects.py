@@ -30,7 +30,6 @@ _AUTOGRAD = {"grad", "backward", "requires_grad", "register_hook", "grad_fn", "i
 _STATEMENTS = {
     "STORE_GLOBAL": "assigns a global variable",
     "STORE_ATTR": "assigns an attribute",
-    "SETUP_FINALLY": "catches exceptions",  # This starts a `try` statement in Python 3.10.
 }
 
 

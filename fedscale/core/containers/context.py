@@ -3,13 +3,10 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TypeVar
-
-Value = TypeVar("Value")
 
 
 @contextmanager
-def set_temporarily(variable: ContextVar[Value], value: Value) -> Iterator[None]:
+def set_temporarily[Value](variable: ContextVar[Value], value: Value) -> Iterator[None]:
     """Give `variable` the `value` in the `with` block, and then restore its previous value."""
     token = variable.set(value)
     try:

@@ -1,11 +1,8 @@
 """Find classes, and tell fedscale's own from those of users."""
 
 from collections.abc import Iterator
-from typing import TypeVar
 
 PACKAGE = __name__.partition(".")[0]
-
-Instance = TypeVar("Instance")
 
 
 def is_builtin_class(kind: type) -> bool:
@@ -13,7 +10,7 @@ def is_builtin_class(kind: type) -> bool:
     return kind.__module__.partition(".")[0] == PACKAGE
 
 
-def subclasses(base: type[Instance]) -> Iterator[type[Instance]]:
+def subclasses[Instance](base: type[Instance]) -> Iterator[type[Instance]]:
     """Yield the direct and indirect subclasses of `base` that have been defined so far."""
     for subclass in base.__subclasses__():
         yield subclass

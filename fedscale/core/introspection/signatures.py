@@ -1,21 +1,18 @@
-"""Read the annotations of classes and functions in the same way in every Python version.
+"""Read the annotations of classes and functions even if they cannot be evaluated.
 
-Python 3.14 evaluates annotations only when they are read. They may therefore contain a name that is
+Python evaluates annotations only when they are read. They may therefore contain a name that is
 undefined, such as one imported under `TYPE_CHECKING`, which becomes a forward reference here.
 """
 
 from __future__ import annotations
 
+import annotationlib
 import inspect
-import sys
 from collections.abc import Callable, Mapping
 from types import FunctionType
 from typing import Any, TypeGuard
 
-if sys.version_info >= (3, 14):
-    import annotationlib
-
-    _FORMAT = annotationlib.Format.FORWARDREF
+_FORMAT = annotationlib.Format.FORWARDREF
 
 
 def is_method(member: object) -> TypeGuard[FunctionType]:
@@ -25,21 +22,15 @@ def is_method(member: object) -> TypeGuard[FunctionType]:
 
 def signature(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
     """Return a function's signature, even if its annotations cannot be evaluated."""
-    if sys.version_info >= (3, 14):
-        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=_FORMAT)
-    return inspect.signature(function, follow_wrapped=follow_wrapped)
+    return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=_FORMAT)
 
 
 def own_annotations(cls: type) -> Mapping[str, Any]:
     """Return the annotations in a class's body, without those of its bases."""
-    if sys.version_info >= (3, 14):
-        return annotationlib.get_annotations(cls, format=_FORMAT)
-    return vars(cls).get("__annotations__", {})
+    return annotationlib.get_annotations(cls, format=_FORMAT)
 
 
 def deferred_annotations(class_body: Mapping[str, Any]) -> dict[str, Any]:
     """Return the annotations that a class body has not stored in `__annotations__`."""
-    if sys.version_info >= (3, 14):
-        annotate = annotationlib.get_annotate_from_class_namespace(class_body)
-        return annotationlib.call_annotate_function(annotate, _FORMAT) if annotate else {}
-    return {}
+    annotate = annotationlib.get_annotate_from_class_namespace(class_body)
+    return annotationlib.call_annotate_function(annotate, _FORMAT) if annotate else {}

@@ -174,7 +174,7 @@ def is_complete(folder: Path) -> bool:
         json.loads((folder / "facts.json").read_bytes())  # `read` notices damage to the others.
         sizes = json.loads((folder / _SIZES).read_bytes())
         return all((folder / name).stat().st_size == size for name, size in sizes.items())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

@@ -33,7 +33,7 @@ def fit_without_sites(
         return None
     try:
         dataset = with_training_means(loading.load(name, sha, options, test_clients=test_clients))
-    except (ValueError, DataUnavailableError):
+    except ValueError, DataUnavailableError:
         return None
     features: np.ndarray = dataset.train.images[0]
     if not len(dataset.train):

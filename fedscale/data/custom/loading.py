@@ -249,7 +249,7 @@ def cached_metadata(sha: str, options: ReadOptions = DEFAULT_OPTIONS) -> Dataset
         return None
     try:
         metadata = cached.read_metadata(entry)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return metadata if sha in metadata._hashes else None
 

@@ -17,7 +17,7 @@ def has_narrow_folds(data: Data) -> bool:
     if key not in _results:
         try:
             dataset = data._fold.select(data._load_unprocessed())
-        except (ValueError, DataUnavailableError):  # `Data.load` reports the cause.
+        except ValueError, DataUnavailableError:  # `Data.load` reports the cause.
             return False
         _results[key] = dataset._pooled_variance is not None
     return _results[key]

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -21,8 +21,6 @@ from fedscale.engine.client_actors import Method, Pool
 
 Future = Any
 """The result of `Pool.call`: a Ray object reference or, with an in-process worker, the value."""
-Updates = TypeVar("Updates")
-"""What local training passes to aggregation: references to results that stay on the workers."""
 
 
 @dataclass
@@ -74,7 +72,7 @@ class Workers:
 
 
 @dataclass
-class Stages(ABC, Generic[Updates]):
+class Stages[Updates](ABC):
     """How one kind of protocol, such as server-based training or gossip, runs a round.
 
     The stages start their calls without waiting for the results. The exception is an algorithm that

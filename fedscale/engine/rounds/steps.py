@@ -35,7 +35,7 @@ def protocol_error_context(run: RunConfig, when: str) -> Iterator[None]:
     """
     try:
         yield
-    except (NotConnectedError, SimulationError):
+    except NotConnectedError, SimulationError:
         raise
     except Exception as error:
         text = describe_exception(error)

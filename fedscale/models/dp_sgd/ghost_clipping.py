@@ -101,7 +101,7 @@ class GhostClipping:
             if not recorder.is_complete(len(x)):
                 return False
             return recorder.sample_gradients(logits.sum()).keys() == params.keys()
-        except (UnknownGradientError, UnsupportedTorchError):
+        except UnknownGradientError, UnsupportedTorchError:
             return False
 
     def _logits(

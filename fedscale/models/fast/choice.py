@@ -15,8 +15,8 @@ from typing import NamedTuple
 import torch
 from torch import nn
 
-from fedscale.core.torch_internals import cpu_has_bfloat16
 from fedscale.models.fast import convolutions, operators, processor, products, winograd
+from fedscale.models.fast.processor import cpu_has_bfloat16
 
 MIN_SAVING_PER_LAYER = 2**23
 """The multiplications that a forward pass must save per layer, on average. On an AMD Zen 3,

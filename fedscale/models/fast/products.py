@@ -13,8 +13,8 @@ from typing import Any
 
 import torch
 
-from fedscale.core.torch_internals import cpu_has_bfloat16
 from fedscale.models.fast import processor
+from fedscale.models.fast.processor import cpu_has_bfloat16
 
 ONEDNN_PRECISION = "bf16"
 MIN_SIDE = 8

@@ -84,7 +84,7 @@ def _deepcopy_without_copier(module: nn.Module, memo: dict[int, Any]) -> nn.Modu
 
 
 def _deepcopy(original: Any, memo: dict[int, Any]) -> Any:
-    """Deep-copy a value with the functions in `memo`, which `deepcopy` ignores from Python 3.14."""
+    """Deep-copy a value with the functions in `memo`, which `deepcopy` itself ignores."""
     result = copy.deepcopy(original, memo)
     if not any(isinstance(value, FunctionType) for value in memo.values()):
         return result

@@ -49,7 +49,7 @@ def check_weights(
     try:
         with torch.device("meta"), _SkipInitialization():
             module = build(shape, classes, {})  # without pretrained weights
-    except (ValueError, RuntimeError, TypeError):
+    except ValueError, RuntimeError, TypeError:
         return  # The real build fails likewise, and explains why.
     copies = _TRAINING_COPIES if getattr(backbone, "train", "all") == "all" else 1
     needed = copies * sum(weight.nbytes for weight in module.parameters())

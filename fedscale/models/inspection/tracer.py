@@ -338,8 +338,7 @@ class Tracer:
             nonlocal_store = opname == "STORE_DEREF" and instruction.argval in enclosing_names
             if opname in _ASSIGNMENTS or nonlocal_store:
                 raise UnknownModelError(f"{self.function_name} assigns {instruction.argval}")
-            # Depending on the Python version, one of these instructions marks an exception handler.
-            if opname in ("PUSH_EXC_INFO", "SETUP_FINALLY", "SETUP_WITH"):
+            if opname == "PUSH_EXC_INFO":  # This starts an exception handler.
                 raise self.unknown("a `with` or `try` statement")
         for inner in code.co_consts:
             if isinstance(inner, CodeType):  # a nested function, lambda or comprehension

@@ -31,7 +31,6 @@ _VIEWS = {"data", "T", "mT", "detach", "view", "flatten", "narrow", "squeeze", "
 """The attributes and methods of a tensor whose results may share its memory."""
 _READS = {"requires_grad_"}
 """The methods that are named like in-place operations, but leave the values unchanged."""
-_ATTRIBUTE_LOADS = "LOAD_ATTR", "LOAD_METHOD"
 """The instructions that read an attribute or a method of the object on top of the stack."""
 _INDICES_OF_STORE = {"STORE_SUBSCR": 1, "STORE_SLICE": 2}
 """The instructions for `value[i] = x` and `value[i:j] = x`, with their numbers of indices."""
@@ -180,7 +179,7 @@ def _is_modified(instructions: list[dis.Instruction], start: int) -> bool:
 
         # 1. A method or attribute is loaded: `value.add_(x)` writes, but `value.sum()` does not. A
         # view, such as `value.data`, decides nothing, because it is followed further.
-        if is_on_top and opname in _ATTRIBUTE_LOADS and instruction.argval not in _VIEWS:
+        if is_on_top and opname == "LOAD_ATTR" and instruction.argval not in _VIEWS:
             return _is_in_place(instruction.argval)
 
         # 2. After `alias = value`, the value is changed if the local variable `alias` is.
@@ -217,10 +216,10 @@ def _follow_on_stack(instructions: list[dis.Instruction], start: int) -> Iterato
     view is therefore followed instead, as in `self.queue.view(-1).zero_()`:
 
         instruction          stack before it           above
-        LOAD_METHOD view     queue                     0
+        LOAD_ATTR view       queue                     0
         LOAD_CONST -1        the method, queue         1
         CALL                 the method, queue, -1     2
-        LOAD_METHOD zero_    the view                  0
+        LOAD_ATTR zero_      the view                  0
 
     Here, `above` counts from the value's original place, which first the method and then the view
     occupy.
@@ -244,8 +243,7 @@ def _may_keep_memory(opname: str) -> bool:
     `value[0]`, `value.data` and `value.view(-1)` may be views, whereas `value + x` is a new tensor.
     """
     is_indexing = opname in ("BINARY_SUBSCR", "BINARY_SLICE")
-    # Python 3.11 divides a call into the two instructions PRECALL and CALL.
-    is_call = opname == "PRECALL" or opname.startswith("CALL")
+    is_call = opname.startswith("CALL")
     return is_indexing or is_call or opname == "LOAD_ATTR"
 
 
@@ -274,9 +272,7 @@ def _alias_is_modified(instructions: list[dis.Instruction], store: int) -> bool:
 
 def _is_augmented_assignment(instruction: dis.Instruction) -> bool:
     """Return whether an instruction applies an operator such as `+=`."""
-    if instruction.opname == "BINARY_OP":  # From Python 3.11; `argrepr` is the operator.
-        return "=" in instruction.argrepr
-    return instruction.opname.startswith("INPLACE_")
+    return instruction.opname == "BINARY_OP" and "=" in instruction.argrepr
 
 
 def _entries_above_at_store(instructions: list[dis.Instruction], store: int, counted: int) -> int:
@@ -290,6 +286,5 @@ def _entries_above_at_store(instructions: list[dis.Instruction], store: int, cou
         before the move    value, i, sum    2          2
         after the move     sum, value, i    2          1
     """
-    # The move consists of SWAP instructions, or of one ROT instruction in Python 3.10.
-    follows_move = instructions[store - 1].opname.startswith(("SWAP", "ROT_"))
+    follows_move = instructions[store - 1].opname == "SWAP"
     return counted - 1 if follows_move else counted

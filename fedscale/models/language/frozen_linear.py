@@ -55,7 +55,7 @@ def _onednn_works() -> bool:
     weight = torch.arange(9.0).float().view(3, 3)
     try:
         return all(torch.equal(onednn_linear(x, w), x @ w.T) for w in (weight, weight.T))
-    except (UnsupportedTorchError, RuntimeError, TypeError):
+    except UnsupportedTorchError, RuntimeError, TypeError:
         return False
 
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from functools import lru_cache
 
-_TEMPLATE_DATE = datetime(2024, 7, 26, tzinfo=timezone.utc)
+_TEMPLATE_DATE = datetime(2024, 7, 26, tzinfo=UTC)
 """The fixed date that chat templates see. It is also the fallback date of Llama 3's templates."""
 _ENGLISH_DATE = {
     "a": "Fri", "A": "Friday", "b": "Jul", "h": "Jul", "B": "July", "p": "AM", "P": "am",

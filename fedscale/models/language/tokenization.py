@@ -156,7 +156,7 @@ def _read_cache(path: Path) -> TokenizedTexts | None:
     try:
         with np.load(path, allow_pickle=False) as archive:
             return TokenizedTexts(archive["ids"], archive["ends"])
-    except (OSError, ValueError, KeyError, EOFError, BadZipFile):  # A damaged entry is rebuilt.
+    except OSError, ValueError, KeyError, EOFError, BadZipFile:  # A damaged entry is rebuilt.
         return None
 
 

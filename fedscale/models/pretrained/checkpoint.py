@@ -111,7 +111,7 @@ def _convert_names(state: State, module: nn.Module) -> State:
     original_storages = {value.untyped_storage().data_ptr() for value in state.values()}
     try:
         state = convert(dict(state), module)
-    except (RuntimeError, LookupError, ValueError, AttributeError, TypeError):
+    except RuntimeError, LookupError, ValueError, AttributeError, TypeError:
         return state  # The format is unknown, and the caller reports the mismatch.
     for name, value in state.items():
         # timm would silently resize the patch and position embeddings of a different model.

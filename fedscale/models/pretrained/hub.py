@@ -14,7 +14,7 @@ import shutil
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from rich.filesize import decimal
 
@@ -31,7 +31,6 @@ FALLBACKS = {WEIGHTS_FILE: "open_clip_model.safetensors"}
 _SHA256 = re.compile(r"[0-9a-f]{64}")
 _REVISION = re.compile(r"\w[\w.+-]*(/\w[\w.+-]*)*")
 """A branch, tag or commit. It becomes part of a cache path, so no part may start with a dot."""
-_Result = TypeVar("_Result")
 
 
 class HubError(RuntimeError):
@@ -51,7 +50,7 @@ def local_folder(repo: str) -> Path | None:
     try:
         folder = Path(repo).expanduser().absolute()
         return folder if (folder / "config.json").is_file() else None
-    except (OSError, RuntimeError):  # the name is too long, or ~user does not exist
+    except OSError, RuntimeError:  # the name is too long, or ~user does not exist
         return None
 
 
@@ -255,7 +254,7 @@ def _warn_assumed_absent(repo: str, names: str, reason: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
-def _with_fallback(action: Callable[[str, str], _Result], repo: str, name: str) -> _Result:
+def _with_fallback[Result](action: Callable[[str, str], Result], repo: str, name: str) -> Result:
     """Call `action(repo, name)`; if the file is missing, retry with its name in `FALLBACKS`.
 
     For example, CLIP repositories may store their weights as `open_clip_model.safetensors`.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 
@@ -88,7 +88,7 @@ class LanguageModelSpec:
         return limit
 
 
-ModelSpec: TypeAlias = VisionModelSpec | LanguageModelSpec
+type ModelSpec = VisionModelSpec | LanguageModelSpec
 """The description of either a vision model or a language model."""
 
 
@@ -125,7 +125,7 @@ def parse_channels(values: Any) -> Channels:
     per_channel = [values] * 3 if isinstance(values, int | float) else values
     try:
         red, green, blue = map(float, per_channel)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise UnknownModelError(
             f"the model's image normalization {values} does not have three channels; "
             "choose a model for RGB images"

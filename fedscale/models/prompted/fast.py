@@ -21,7 +21,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from fedscale.core.containers.slicing import batch_slices
-from fedscale.core.torch_internals import cpu_has_bfloat16
+from fedscale.models.fast.processor import cpu_has_bfloat16
 from fedscale.models.passes import parallel_map
 from fedscale.models.prompted.bundled import BundledViT
 from fedscale.models.prompted.frozen import Tape

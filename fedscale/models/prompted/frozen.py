@@ -98,7 +98,7 @@ def _pack(weight: Tensor, bias: Tensor | None) -> tuple[Tensor, Tensor] | None:
         y = F.linear(x, weight, bias)
         forward_result = onednn_linear(x, packed_weight, bias, residual=y)
         backward_result = onednn_linear(y, packed_transpose)
-    except (UnsupportedTorchError, RuntimeError, TypeError):
+    except UnsupportedTorchError, RuntimeError, TypeError:
         return None
     tests = (forward_result, y.float() * 2), (backward_result, y.float() @ weight.float())
     for result, expected in tests:

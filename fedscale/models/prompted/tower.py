@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol, cast
+from typing import Any, ClassVar, Literal, Protocol, Self, cast
 
 import numpy as np
 import torch
@@ -33,10 +33,6 @@ from fedscale.models.prompted.fast import DTYPES, preprocess_images
 from fedscale.models.prompted.modules import PromptModules
 from fedscale.tasks.base import Task
 from fedscale.tasks.classification import CLASSES
-
-if TYPE_CHECKING:
-    from typing_extensions import Self
-
 
 HEAD_DIM = 64
 """Width of an attention head, as in CLIP."""

@@ -15,7 +15,7 @@ import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from statistics import fmean
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import pandas as pd
 
@@ -23,8 +23,6 @@ from fedscale.report.compare.citations import METHODS
 from fedscale.report.notes.experiment import counted
 from fedscale.report.values import finals
 from fedscale.store.parquet.schemas import CONDITIONS
-
-Row = TypeVar("Row")
 
 # A row differs from the baseline if the relative difference of an amount exceeds its tolerance.
 _COUNT_TOLERANCE = 0.005
@@ -138,7 +136,7 @@ def _totals(rounds: pd.DataFrame) -> pd.DataFrame:
     )
 
 
-def default_baseline(rows: Mapping[Row, Sequence[Effort]]) -> Row:
+def default_baseline[Row](rows: Mapping[Row, Sequence[Effort]]) -> Row:
     """Choose the row with which effort is compared if the user named no baseline.
 
     This is FedAvg or D-PSGD, or else a built-in method, with the least effort. It is not the best

@@ -10,13 +10,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from fedscale.report.notes import effort
 from fedscale.report.notes.effort import Effort
-
-Row = TypeVar("Row")
-"""Any key that identifies a row of a table, such as a method name."""
 
 _LETTERS = "ᵃᵇᶜᵈᵉᶠᵍʰⁱʲᵏˡᵐⁿᵒᵖʳˢᵗᵘᵛʷˣʸᶻ"
 """The footnote marks. Few fonts have a superscript q."""
@@ -42,7 +39,7 @@ class Note(NamedTuple):
     """Whether the effort of the row's runs was measured."""
 
 
-def compare(
+def compare[Row](
     rows: Mapping[Row, Sequence[Effort]],
     baseline: Row | None,
     title: Callable[[Row], str],

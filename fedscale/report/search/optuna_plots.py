@@ -59,7 +59,7 @@ def study_figures(
             warnings.simplefilter("ignore")
             try:
                 figure = plot()
-            except (RuntimeError, ValueError):  # There are too few trials for this plot.
+            except RuntimeError, ValueError:  # There are too few trials for this plot.
                 continue
         _apply_page_style(figure)
         figures.append(figure)

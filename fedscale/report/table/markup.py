@@ -54,7 +54,7 @@ def _is_formula(text: str) -> bool:
         return False
     try:
         MathTextParser("path").parse(f"${text}$")
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return True
 

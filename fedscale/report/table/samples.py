@@ -11,7 +11,7 @@ import math
 import statistics
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import pandas as pd
 
@@ -24,8 +24,6 @@ from fedscale.report.values.intervals import Interval, Searches, interval, searc
 from fedscale.report.values.rank import LOST
 from fedscale.store.searches.tuning import Selection
 
-Key = TypeVar("Key", bound=Hashable)
-"""Anything that identifies a cell within its table."""
 NO_DIFFERENCE = Interval(math.nan, math.nan)
 
 
@@ -150,7 +148,7 @@ def mean_of(cells: Sequence[Sample]) -> Sample:
     )
 
 
-def with_differences(
+def with_differences[Key: Hashable](
     cells: Mapping[Key, Sample],
     baselines: Mapping[Key, Key],
     comparisons: float,
@@ -225,7 +223,7 @@ def _difference(
     return Interval(factor * mean, factor * half_width)
 
 
-def with_effort(
+def with_effort[Key: Hashable](
     rivals: Mapping[Key, Sample],
     baseline: Key | None,
     title: Callable[[Key], str],

@@ -17,7 +17,7 @@ def read(folder: files.Place) -> dict[str, list[str]]:
     try:
         stored = json.loads(revisions.read(folder, NAME) or "{}")
         return {key: [*map(str, values)] for key, values in stored.items()}
-    except (ValueError, TypeError, AttributeError):
+    except ValueError, TypeError, AttributeError:
         return {}
 
 

@@ -19,7 +19,7 @@ def read(folder: files.Place) -> dict[str, str]:
     try:
         stored = json.loads(revisions.read(folder, NAME) or "{}")
         return {run_id: str(case) for run_id, case in stored.items()}
-    except (ValueError, AttributeError):  # Repeating the command rebuilds a damaged file.
+    except ValueError, AttributeError:  # Repeating the command rebuilds a damaged file.
         return {}
 
 

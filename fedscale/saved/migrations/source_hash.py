@@ -241,15 +241,15 @@ def _describe_model(model: Any) -> Iterator[Any]:
 
 
 def _members(cls: type) -> list[Any]:
-    """Return a class's attributes as Python 3.12 has them, if ff312ef never ran on this Python."""
-    generated = ("__annotate_func__", "__firstlineno__") if sys.version_info >= (3, 14) else ()
+    """Return a class's attributes as Python 3.12 has them; ff312ef never ran on this Python."""
+    generated = "__annotate_func__", "__firstlineno__"
     return [value for name, value in vars(cls).items() if name not in generated]
 
 
 def _source(function: FunctionType) -> str:
     try:
         return inspect.getsource(function)
-    except (OSError, TypeError):  # The source is unavailable, so the bytecode stands in for it.
+    except OSError, TypeError:  # The source is unavailable, so the bytecode stands in for it.
         return repr((function.__code__.co_code, function.__code__.co_consts))
 
 

@@ -88,7 +88,7 @@ class CheckpointFiles(NamedTuple):
             for name in (*metadata.get("shards", {}).get("rows", ()), *metadata.get("best", ())):
                 arrays, _ = safetensors.parse(self._get(f"{self._stem}.shards/{name}"))
                 digest.update(_array_digest(arrays))
-        except (SafetensorError, KeyError, ValueError, files.MissingResultError):
+        except SafetensorError, KeyError, ValueError, files.MissingResultError:
             return ""
         return digest.hexdigest()
 

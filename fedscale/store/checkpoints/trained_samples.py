@@ -74,7 +74,7 @@ def read(
     for name in _stored_names(folder).intersection(_listed_names(history)) - loaded.keys():
         try:
             loaded[name] = load(files.read_bytes(folder, f"{_FOLDER}/{name}") or b"")["hashes"]
-        except (SafetensorError, KeyError):
+        except SafetensorError, KeyError:
             continue
     hashes = {name: loaded[name] for name in names if name in loaded}
     groups = {name: loaded[name] for name in history[_ENTRY].get("groups", ()) if name in loaded}

@@ -117,7 +117,7 @@ def git(*arguments: str) -> str:
     """Return the output of a git command that changes nothing, or "" if it fails."""
     try:
         return _run_git(*arguments)
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return ""
 
 

@@ -166,7 +166,7 @@ def _merge_files(base: bytes, ours: bytes, theirs: bytes, prevails: Prevails | N
         return ours
     try:
         return json.dumps(_merge(_parse(base), our_value, their_value, prevails)).encode()
-    except (LookupError, TypeError):
+    except LookupError, TypeError:
         return ours
 
 

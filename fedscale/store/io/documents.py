@@ -8,17 +8,14 @@ from __future__ import annotations
 import json
 from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property
-from typing import Generic, TypeVar
 
 from pydantic import TypeAdapter
 
 from fedscale.store.io import files
 from fedscale.store.parquet.tables import READERS
 
-Record = TypeVar("Record")
 
-
-class Documents(Generic[Record]):
+class Documents[Record]:
     """The records of one type, which each sweep keeps in the same subfolder."""
 
     def __init__(self, subfolder: str, record_type: type[Record]) -> None:

@@ -16,7 +16,7 @@ import uuid
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import BinaryIO, TypeAlias, TypeVar
+from typing import BinaryIO
 from urllib.parse import parse_qs, quote, unquote
 
 import pyarrow as pa
@@ -27,9 +27,7 @@ from fedscale.store.io import folders
 from fedscale.store.io.atomic import TEMPORARY_NAME, atomic_path
 from fedscale.store.io.retries import should_retry
 
-Place: TypeAlias = "str | os.PathLike[str]"
-_Item = TypeVar("_Item")
-_Result = TypeVar("_Result")
+type Place = str | os.PathLike[str]
 
 ATTEMPTS = 6
 """Attempts per S3 request: about 25 s for an unresponsive server, instead of pyarrow's 100 s."""
@@ -198,7 +196,7 @@ def display_path(place: Place) -> str:
     return re.sub(r"://[^/?#]*@", "://", without_credentials(text))
 
 
-def request(path: str, operation: Callable[[], _Result]) -> _Result:
+def request[Result](path: str, operation: Callable[[], Result]) -> Result:
     """Run an idempotent operation on `path`, and repeat it as long as `retries` allows."""
     failures = 0
     while True:
@@ -213,9 +211,9 @@ def request(path: str, operation: Callable[[], _Result]) -> _Result:
                 raise
 
 
-def map_in_threads(
-    files: fs.FileSystem, operation: Callable[[_Item], _Result], items: Iterable[_Item]
-) -> list[_Result]:
+def map_in_threads[Item, Result](
+    files: fs.FileSystem, operation: Callable[[Item], Result], items: Iterable[Item]
+) -> list[Result]:
     """Apply an operation to all items, in threads if they can hide an object store's latency."""
     if files.type_name == "local":
         return [operation(item) for item in items]

@@ -20,7 +20,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Iterator
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from itertools import count
 from typing import Literal
 
@@ -99,7 +99,7 @@ def is_locked(place: files.Place) -> bool:
     system, folder = files.locate(files.absolute_path(place))
     if system.type_name == "local" and _has_lock(f"{folder}/_lock"):
         return True
-    now = datetime.now(timezone.utc)
+    now = datetime.now(UTC)
     renewals = _lease_times(system, folder).values()
     return any((now - written).total_seconds() < LEASE_SECONDS for written in renewals)
 

@@ -36,5 +36,5 @@ def metadata_texts(path: str) -> dict[str, str]:
         header = source.read(header_size) if header_size <= _MAX_HEADER_BYTES else b""
     try:
         return dict(json.loads(header)["__metadata__"])
-    except (LookupError, TypeError, ValueError):
+    except LookupError, TypeError, ValueError:
         return {}

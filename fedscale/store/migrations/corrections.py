@@ -316,7 +316,7 @@ CORRECTIONS = (
     Correction(
         (0, 11),
         "give settings the wrong type on Python 3.14",
-        lambda run: run.python.startswith("3.14."),
+        lambda run: any(python.startswith("3.14.") for python in run.pythons_before((0, 11))),
     ),
     Correction(
         (0, 12),

@@ -49,7 +49,7 @@ def parse_config(text: str) -> dict[str, Any]:
     """Parse a stored configuration, or return an empty dictionary if it is not a JSON object."""
     try:
         result = json.loads(text)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return {}
     return result if isinstance(result, dict) else {}
 

@@ -16,12 +16,14 @@ from typing import Any
 from fedscale.core.install import DISTRIBUTION
 from fedscale.core.keys import selector_key
 from fedscale.core.version import __version__
+from fedscale.store.history.provenance import OTHER_VERSIONS
 from fedscale.store.history.versions import is_code_hash
 
 Release = tuple[int, ...]
 """The major and minor number, such as (0, 9). An unknown release is (), which sorts first."""
 
 _RESUMED_RELEASE = re.compile(rf"{DISTRIBUTION} (\d[\d.]*|not installed)")
+_RESUMED_PYTHON = re.compile(r"\bpython (\d[\d.]*)")
 _IMPORTED_PACKAGE = re.compile(r"^\s*(?:from|import)\s+(\w+)", re.MULTILINE)
 _PACKAGES_WITHOUT_MODELS = {
     "fedscale",
@@ -71,10 +73,17 @@ class StoredRun:
         """The first and the last release that trained the run."""
         return releases(self.get("versions"), self.get("warnings"))
 
-    @property
-    def python(self) -> str:
-        """The version of Python that last trained the run."""
-        return str(json.loads(self.get("versions", "{}")).get("python", ""))
+    def pythons_before(self, release: Release) -> set[str]:
+        """Return the versions of Python with which releases before `release` trained the run."""
+        versions = json.loads(self.get("versions", "{}"))
+        python, trained_by = versions.get("python", ""), versions.get(DISTRIBUTION, __version__)
+        sessions = [(python, trained_by)]
+        # Each of these warnings names what differed in the session before a resumption.
+        for warning in reversed(self.get("warnings").split(OTHER_VERSIONS)[1:]):
+            python = next(iter(_RESUMED_PYTHON.findall(warning)), python)
+            trained_by = next(iter(_RESUMED_RELEASE.findall(warning)), trained_by)
+            sessions.append((python, trained_by))
+        return {python for python, text in sessions if _parse_release(text) < release}
 
     def name(self, slot: str) -> str:
         """Return the name of the run's component of a kind such as "merge", or "" for none."""

@@ -86,7 +86,7 @@ class RunIndex:
         def add_record(file: RunFile) -> None:
             try:
                 records[file] = read_file(listing.system, "runs", file, columns)
-            except (DamagedFileError, files.MissingResultError):
+            except DamagedFileError, files.MissingResultError:
                 damaged_ids.add(file.run_id)
 
         files.map_in_threads(listing.system, add_record, listing.run_files["runs"])

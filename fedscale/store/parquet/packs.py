@@ -278,7 +278,7 @@ def _read_finished(index: RunIndex) -> dict[str, Rows]:
     def read_run(copy: Copy) -> Rows:
         try:
             return index.read_own_files(copy)
-        except (DamagedFileError, files.MissingResultError):
+        except DamagedFileError, files.MissingResultError:
             return {}
 
     ended = [copy for copy in index.unpacked(index.chosen) if copy.status != "running"]

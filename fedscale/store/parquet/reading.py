@@ -13,7 +13,7 @@ the last three functions inspect folders.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pyarrow as pa
 from pyarrow import fs
@@ -41,7 +41,6 @@ from fedscale.store.parquet.tables import concatenate_tables, decode_run_ids, re
 if TYPE_CHECKING:
     import pandas as pd
 
-Answer = TypeVar("Answer")
 RUN_COLUMNS = ("label", "method", "seed", "status", "precision")
 """The columns of `runs` that the other tables get in addition to the settings."""
 
@@ -68,7 +67,7 @@ def check_table(table: str) -> None:
         )
 
 
-def retry_read(attempt: Callable[[], Answer]) -> Answer:
+def retry_read[Answer](attempt: Callable[[], Answer]) -> Answer:
     """Call `attempt`, retrying if it fails because another process is changing the result files.
 
     An error that occurs twice in a row is raised.

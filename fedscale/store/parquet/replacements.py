@@ -46,7 +46,7 @@ def read(system: fs.FileSystem, folder: str) -> dict[str, str]:
             continue
         try:
             recorded = dict(json.loads(files.get(system, entry.path) or b""))
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise DamagedFileError(
                 f"{entry.path}: this list of the runs that --fresh replaces is damaged; delete it, "
                 "and repeat the command with --fresh if that had not finished"

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from statistics import fmean
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from fedscale.core.containers.mappings import without
 from fedscale.core.keys import fill_added_settings
@@ -30,7 +30,6 @@ from fedscale.store.searches.tuning import Selection
 if TYPE_CHECKING:
     import pandas as pd
 
-Value = TypeVar("Value")
 
 NAME = "_baselines.jsonl"
 """The file name of the copy in a sweep's folder."""
@@ -100,7 +99,7 @@ class Baselines:
         """Return a leaderboard with only the entries `names`, in that order."""
         names = list(names)
 
-        def kept(by_name: dict[str, Value]) -> dict[str, Value]:
+        def kept[Value](by_name: dict[str, Value]) -> dict[str, Value]:
             return {name: by_name[name] for name in names if name in by_name}
 
         return replace(

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import TypeVar
-
-Key = TypeVar("Key")
 
 
-def non_dominated(points: Mapping[Key, Sequence[float]], modes: Sequence[str]) -> list[Key]:
+def non_dominated[Key](points: Mapping[Key, Sequence[float]], modes: Sequence[str]) -> list[Key]:
     """Return the keys of the points that no other point dominates.
 
     A point dominates another if it is better in one objective and no worse in the other. `modes`

@@ -48,5 +48,5 @@ def completed_searches(
 def _read_log(place: str) -> Mapping[str, Any]:
     try:
         return dict(json.loads(revisions.read(place, RACE_LOG) or "{}"))
-    except (ValueError, TypeError):  # The suggested trials can still be shown.
+    except ValueError, TypeError:  # The suggested trials can still be shown.
         return {}

@@ -197,7 +197,7 @@ def _measure_with_few_samples(miniature: Miniature, timing: Timing) -> Timing:
     samples = min(WARM_UP.samples_per_client, miniature.real_size.samples_per_client)
     try:
         return miniature.measure(replace(timing.size, samples_per_client=samples))
-    except (ClientFailedError, DivergedError):
+    except ClientFailedError, DivergedError:
         return timing
 
 

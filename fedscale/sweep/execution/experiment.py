@@ -99,7 +99,7 @@ class Stage:
         return has_same_resources and self.tune_options[limit] == first.tune_options[limit]
 
 
-Stages = Generator[Stage, None, None]
+Stages = Generator[Stage]
 
 
 def run_stages(first: Stage, later_stages: Stages, stop: StopHandler) -> None:

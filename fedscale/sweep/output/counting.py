@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Iterator
-from typing import TypeVar
-
-Item = TypeVar("Item")
 
 INTERVAL_S = 5.0
 """Seconds between progress lines."""
@@ -14,7 +11,7 @@ _UNTIMED_ITEMS = 2
 """The first items are not timed, because they include imports and the loading of data."""
 
 
-def counted(items: Collection[Item], activity: str, unit: str = "runs") -> Iterator[Item]:
+def counted[Item](items: Collection[Item], activity: str, unit: str = "runs") -> Iterator[Item]:
     """Yield `items`, and print how many are done every few seconds."""
     last_line = time.monotonic()
     for number, item in enumerate(items):

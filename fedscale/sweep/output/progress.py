@@ -259,7 +259,7 @@ def last_error(trial: Any, last_output: str = "") -> Death:
     """Return why a Tune trial has failed most recently, given what it printed last."""
     try:
         errors = Path(trial.error_file).read_text(errors="replace")
-    except (OSError, TypeError):  # no error file
+    except OSError, TypeError:  # no error file
         return Death("the trial's process died")
     # Tune appends every failure to the file, under a line that starts with "Failure # ".
     last_failure = errors.rpartition("Failure # ")[2]

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from rich.console import Console
 
@@ -57,10 +57,7 @@ ABORTED = "the sweep ended early"
 """Key in `Plan.reasons` for an error that aborted the whole sweep."""
 
 
-Value = TypeVar("Value")
-
-
-class _InProgress(Generic[Value]):
+class _InProgress[Value]:
     """An attribute of `Plan` that stands for the attribute of the same name in its `progress`."""
 
     def __set_name__(self, owner: type, name: str) -> None:

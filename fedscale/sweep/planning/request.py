@@ -43,7 +43,7 @@ def half_width(until: Any) -> float | None:
         return 0.0
     try:
         points = float(until)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         points = 0.0  # This value is rejected below.
     if not 0.01 <= points <= 100:
         raise ConfigError(

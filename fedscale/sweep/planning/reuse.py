@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from fedscale.config import RunConfig
 from fedscale.config.recording import custom_components
@@ -26,7 +26,7 @@ from fedscale.sweep.output.counting import counted
 if TYPE_CHECKING:
     import pandas as pd
 
-Grid: TypeAlias = Sequence[tuple[RunConfig, str]]
+type Grid = Sequence[tuple[RunConfig, str]]
 """The planned runs, as (configuration, label) pairs."""
 _LISTED_SETTINGS = 3
 """A warning names at most this many settings, so that it stays short."""

@@ -32,7 +32,7 @@ class RaceLog:
         """Return the saved log. A damaged one counts as empty, since the stored runs restore it."""
         try:
             return RaceLog(**json.loads(revisions.read(folder, NAME) or "{}"))
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             return RaceLog()
 
     def write(self, folder: str) -> None:

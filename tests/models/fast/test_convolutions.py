@@ -66,7 +66,7 @@ def test_winograd_convolution_and_its_gradients(seed, tile, monkeypatch):
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
-@pytest.mark.parametrize(("kernel", "stride", "size"), [(3, 2, 8), (5, 1, 8), (5, 2, 2), (7, 1, 3)])
+@pytest.mark.parametrize(("kernel", "stride", "size"), [(3, 2, 8), (5, 1, 8), (5, 2, 3), (7, 1, 3)])
 def test_a_depthwise_layer_trains_in_float32_under_autocast(kernel, stride, size, layout):
     layer = nn.Conv2d(24, 24, kernel, stride, kernel // 2, groups=24)
     images = torch.randn(4, 24, size, size).contiguous(memory_format=layout)

@@ -45,7 +45,7 @@ def test_values_and_directions_match_every_sklearn_scorer(classes):
             scorer = metrics.make_scorer(function, response_method="predict_proba")
         try:
             expected = scorer._sign * scorer(model, x, y)
-        except (ValueError, AttributeError):  # The metric does not apply to this task.
+        except ValueError, AttributeError:  # The metric does not apply to this task.
             continue
         actual = evaluate(partial(function, **scorer._kwargs), y, logits)
         assert actual == pytest.approx(expected), name

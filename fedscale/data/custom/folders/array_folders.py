@@ -260,7 +260,7 @@ def _load(file_by_array: Mapping[str, File]) -> dict[str, np.ndarray]:
         return {
             name: np.load(file.path, allow_pickle=False) for name, file in file_by_array.items()
         }
-    except (OSError, ValueError, EOFError):
+    except OSError, ValueError, EOFError:
         raise BadDataError(
             "a .npy file is damaged or holds pickled objects, which are not loaded; save plain "
             "numeric arrays with numpy.save"

@@ -101,7 +101,7 @@ def _has_few_colours(file: str) -> bool:
     try:
         with without_size_warnings(), open_image(file) as image:
             return image.getcolors(_MAX_MASK_COLOURS) is not None
-    except (OSError, SyntaxError, ValueError):  # The decoder reports such a file, if it matters.
+    except OSError, SyntaxError, ValueError:  # The decoder reports such a file, if it matters.
         return False
 
 

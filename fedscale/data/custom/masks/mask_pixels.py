@@ -152,7 +152,7 @@ def _reading(files: EncodedImages, position: int) -> Iterator[str | bytes]:
             yield source
     except TooManyPixelsError:
         raise TooManyPixelsError(name) from None
-    except (OSError, SyntaxError, ValueError):  # Pillow raises all of these for damaged files.
+    except OSError, SyntaxError, ValueError:  # Pillow raises all of these for damaged files.
         raise BadDataError(unreadable) from None
 
 

@@ -147,7 +147,7 @@ def finite(values: Iterable[Any], name: str) -> Iterator[Any]:
     """
     try:
         declared_length = len(values) if isinstance(values, Sized) else 0
-    except (TypeError, NotImplementedError):  # a loader of a dataset without a length
+    except TypeError, NotImplementedError:  # a loader of a dataset without a length
         declared_length = 0
     # Only the values beyond the declared length count towards the limits.
     num_items = 0
@@ -262,7 +262,7 @@ def unbatch(batch: Any) -> list[Pair]:
         if pair is not None:
             inputs, labels = pair
             return list(zip(_unbatch_inputs(inputs, len(labels)), labels, strict=True))
-    except (TypeError, ValueError):  # The labels have no length, or the lengths differ.
+    except TypeError, ValueError:  # The labels have no length, or the lengths differ.
         pass
     raise BadDataError(
         "the DataLoader's batches are not (samples, labels) pairs with the batch dimension first; "

@@ -450,7 +450,7 @@ def stored_class_names(rows: pa.Table) -> dict[str, list[str]]:
     try:
         features = json.loads(rows.schema.metadata[b"huggingface"])["info"]["features"]
         return {name: kind["names"] for name, kind in features.items() if "names" in kind}
-    except (TypeError, KeyError, ValueError):
+    except TypeError, KeyError, ValueError:
         return {}
 
 

@@ -80,7 +80,7 @@ def _read_with_arrow(path: str, text_columns: str) -> pa.Table | None:
         table.validate(full=True)
         verbatim_names = conversations.verbatim_columns(table, text_columns)
         text_types = [table[name].type for name in verbatim_names]
-    except (pa.ArrowException, OSError, ValueError, EOFError, LZMAError, zlib.error):
+    except pa.ArrowException, OSError, ValueError, EOFError, LZMAError, zlib.error:
         return None
     if any(pa.types.is_primitive(kind) for kind in text_types):
         return None  # Arrow has parsed texts as numbers or dates, which loses their spelling.
@@ -246,7 +246,7 @@ def _to_table(columns: dict[str, list[Any]], text_columns: str) -> pa.Table:
         check_nested_keys(values, f"column {name}")
         try:
             arrays[name] = pa.array(values)
-        except (pa.ArrowException, OverflowError, UnicodeError):
+        except pa.ArrowException, OverflowError, UnicodeError:
             arrays[name] = _to_strings(values)
     for name in conversations.verbatim_columns(pa.table(arrays), text_columns):
         if pa.types.is_primitive(arrays[name].type):  # Numbers are primitive, but strings are not.

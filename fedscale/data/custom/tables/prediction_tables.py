@@ -166,7 +166,7 @@ class TableReader:
         try:
             inputs = columns.without_index(table).columns
             return np.stack([column.cast("float64", safe=False).to_numpy() for column in inputs], 1)
-        except (ValueError, NotImplementedError):
+        except ValueError, NotImplementedError:
             expected_input = (
                 f"the columns {join_first(self.inputs, 8)}" if self.inputs else "a numeric array"
             )

@@ -68,7 +68,7 @@ def _read_binary(path: str, parquet: bool) -> pa.Table:
                 return _validated(pa.ipc.open_file(source).read_all())
             except pa.ArrowInvalid:  # Arrow's streaming format has the same extension.
                 return _validated(pa.ipc.open_stream(source).read_all())
-    except (BadDataError, MemoryError):  # The file is too large, and not invalid.
+    except BadDataError, MemoryError:  # The file is too large, and not invalid.
         raise
     except (pa.ArrowException, OSError, ValueError) as error:
         format_name = "Parquet" if parquet else "Arrow"

@@ -355,7 +355,7 @@ def _parse_message_list(text: str) -> Any:
     try:
         # A printed NumPy array has line breaks instead of commas between its messages.
         return ast.literal_eval(text.strip().replace("}\n {", "}, {"))
-    except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+    except ValueError, SyntaxError, TypeError, RecursionError, MemoryError:
         raise BadDataError(
             f"the chat that starts with {text[:40]!r} is not a valid JSON list; check whether it "
             "was cut off, or save the dataset as JSON Lines"

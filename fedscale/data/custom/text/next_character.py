@@ -167,7 +167,7 @@ def find_columns(path: str) -> tuple[str, str, str] | None:
     try:
         with open(path, encoding="utf-8-sig", newline="") as file:
             header, *rows = islice(csv.reader(file), _INSPECTED_ROWS)
-    except (OSError, ValueError, csv.Error):
+    except OSError, ValueError, csv.Error:
         return None
     if len(set(header)) != 3 or set(map(len, rows)) != {3}:
         return None
