@@ -89,9 +89,11 @@ class CCVR(fs.Algorithm):
     def draw(self, statistics: list[Any]) -> torch.Tensor:
         """Sample from the Gaussian of a class, given its clients' sizes, means and covariances."""
         total = sum(n for n, _, _ in statistics)
-        mean = sum(n * mu for n, mu, _ in statistics) / total
+        mean: Any = sum(n * mu for n, mu, _ in statistics) / total
         # The pooled scatter is that within the clients plus that between their means.
-        scatter = sum(n * (sigma + (mu - mean).outer(mu - mean)) for n, mu, sigma in statistics)
+        scatter: Any = sum(
+            n * (sigma + (mu - mean).outer(mu - mean)) for n, mu, sigma in statistics
+        )
         # The covariance is often singular, which rules out a Cholesky factor.
         eigenvalues, eigenvectors = torch.linalg.eigh(scatter.double() / max(1, total - 1))
         covariance_root = (eigenvectors * eigenvalues.clamp(min=0).sqrt()).to(mean)

@@ -264,17 +264,19 @@ def diagnose_cluster(address: str, remedy: str) -> str:
         remedy: Advice to append if the user is on the wrong machine.
     """
     with _fallback("a wrong cluster address or token is reported only after Ray's timeout"):
-        from ray._private.authentication import authentication_token_setup
         from ray._private.services import find_node_ids
         from ray._raylet import GcsClient  # type: ignore[attr-defined]
 
-        reply = _probe(GcsClient, address)
-        if "InvalidAuthToken" in reply and "RAY_AUTH_MODE" not in os.environ:
-            # Ray presents a stored token by itself only when no address is given.
-            authentication_token_setup.maybe_enable_token_auth_if_token_available(
-                warn_if_disabled=False
+        without_tokens = "if the cluster runs without tokens, set RAY_AUTH_MODE=disabled"
+        needs_token = os.environ.get("RAY_AUTH_MODE", "token").lower() == "token"
+        if needs_token and not reload_authentication():  # Ray's client would abort the process.
+            return (
+                "this machine has no authentication token; put the cluster's token in "
+                f"~/.ray/auth_token or RAY_AUTH_TOKEN, or, {without_tokens}"
             )
-            reply = _probe(GcsClient, address)
+        reply = _probe(GcsClient, address)
+        if "token authentication disabled" in reply:
+            return f"the cluster does not accept a token; {without_tokens}"
         if "InvalidAuthToken" in reply:
             return (
                 "the cluster rejected the authentication token; put the cluster's token in "

@@ -15,15 +15,13 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import cache, wraps
-from typing import Any, ParamSpec
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from fedscale.core.containers.mappings import without
 from fedscale.core.part import ConfigError
-
-_Arguments = ParamSpec("_Arguments")
 
 
 class UnsupportedTorchError(ConfigError):
@@ -37,14 +35,14 @@ def _unsupported(purpose: str, cause: object) -> UnsupportedTorchError:
     )
 
 
-def _needed_to[Result](
+def _needed_to[**Arguments, Result](
     purpose: str,
-) -> Callable[[Callable[_Arguments, Result]], Callable[_Arguments, Result]]:
+) -> Callable[[Callable[Arguments, Result]], Callable[Arguments, Result]]:
     """Make a function without a fallback raise `UnsupportedTorchError` if a name is missing."""
 
-    def decorate(function: Callable[_Arguments, Result]) -> Callable[_Arguments, Result]:
+    def decorate(function: Callable[Arguments, Result]) -> Callable[Arguments, Result]:
         @wraps(function)
-        def checked(*args: _Arguments.args, **kwargs: _Arguments.kwargs) -> Result:
+        def checked(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
             try:
                 return function(*args, **kwargs)
             except (ImportError, AttributeError) as error:

@@ -133,7 +133,7 @@ def _to_gpu(block: Mapping[str, Any], device: str) -> dict[str, torch.Tensor]:
 
 def stack(rows: Sequence[np.ndarray]) -> np.ndarray:
     """Concatenate clients' rows, padding the smaller ones with zeros."""
-    shape = tuple(np.max([row.shape for row in rows], axis=0)[1:].tolist())
+    shape = tuple(max(sizes) for sizes in zip(*(row.shape[1:] for row in rows), strict=True))
     return np.concatenate([pad_rows(row, shape) for row in rows])
 
 

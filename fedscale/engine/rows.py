@@ -211,8 +211,8 @@ def _mean_metrics(groups: Sequence[dict[str, np.ndarray]]) -> dict[str, float | 
         values = np.concatenate([group[column] for group in groups if column in group])
         known = values[~np.isnan(values)]
         # A privacy guarantee is only as good as that of the client that has spent the most.
-        summarize = np.max if column == "privacy_epsilon" else np.mean
-        means[column] = float(summarize(known)) if len(known) else None
+        summarize = known.max if column == "privacy_epsilon" else known.mean
+        means[column] = float(summarize()) if len(known) else None
     return means
 
 

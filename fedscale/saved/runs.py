@@ -85,7 +85,7 @@ def load_run(folder: str | Path, run_id: str, *, changed: bool = False, **own: A
     }
     result = saved.result()  # the best round's checkpoint under early stopping, else `saved`
     rounds = frames["rounds"]
-    final_round = rounds[rounds["round"] == result.round].to_dict("records")[0]
+    final_round: Any = rounds[rounds["round"] == result.round].to_dict("records")[0]
     run_columns = [
         name for name in schemas.SCHEMAS["runs"].names if name not in ("config", "reason")
     ]

@@ -29,9 +29,7 @@ def runs_and_rounds(
     return consistently(folder, read)
 
 
-def consistently(
-    folder: files.Place, read: Callable[[StoredSweep], reading.Answer]
-) -> reading.Answer:
+def consistently[Answer](folder: files.Place, read: Callable[[StoredSweep], Answer]) -> Answer:
     """Open a sweep and call `read`, again if another process changes the files meanwhile."""
     return reading.retry_read(lambda: read(StoredSweep(folder)))
 

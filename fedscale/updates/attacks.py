@@ -264,8 +264,8 @@ class Attack(UpdateTransform):
         # receiver's ID.
         has_weight = neighbourhood.weights[0].numpy() != 0
         is_faulty_sender = self.faulty(run)[neighbourhood.senders.numpy()]
-        honest_rows = np.flatnonzero(has_weight & ~is_faulty_sender)
-        attacker_rows = np.flatnonzero(has_weight & is_faulty_sender)
+        honest_rows = np.flatnonzero(has_weight & ~is_faulty_sender).tolist()
+        attacker_rows = np.flatnonzero(has_weight & is_faulty_sender).tolist()
         # A server is attacked in every training round, and a peer only if it is honest.
         if run.regime.server:
             is_target = neighbourhood.step.train

@@ -3,6 +3,7 @@
 import os
 import re
 import subprocess
+import sys
 from pathlib import Path
 
 import psutil
@@ -72,3 +73,23 @@ def test_start_timeout_is_one_line_and_ends_rays_processes(monkeypatch):
     for process in started:
         process.communicate(b"\n")
     assert [process.returncode for process in started] == [-9, 0]
+
+
+@pytest.mark.slow
+def test_a_client_without_a_token_gets_a_remedy_instead_of_a_crash(tmp_path):
+    program = (
+        "from fedscale.cluster.ray_internals import diagnose_cluster;"
+        "print(diagnose_cluster('127.0.0.1:9', ''))"
+    )
+    environment = {k: v for k, v in os.environ.items() if not k.startswith("RAY_AUTH")}
+    environment["HOME"] = str(tmp_path)
+    output = subprocess.check_output([sys.executable, "-c", program], env=environment, text=True)
+    assert "has no authentication token" in output and "RAY_AUTH_MODE=disabled" in output
+
+
+def test_a_cluster_without_tokens_is_named(monkeypatch):
+    from ray._private.authentication.authentication_constants import TOKEN_AUTH_ERROR_MESSAGE
+
+    monkeypatch.setattr(ray_internals, "reload_authentication", lambda: True)
+    monkeypatch.setattr(ray_internals, "_probe", lambda *_: TOKEN_AUTH_ERROR_MESSAGE)
+    assert "set RAY_AUTH_MODE=disabled" in ray_internals.diagnose_cluster("127.0.0.1:9", "")

@@ -28,7 +28,7 @@ NAMES = {
     name
     for node, field in places(ast.parse(SOURCE))
     for name in PRIVATE.findall(str(getattr(node, field)))
-} - {"_hooks", "_Arguments", "_Result"}  # a suffix, and the module's type variables
+} - {"_hooks"}  # a suffix
 
 
 def replace_everywhere(old, new):

@@ -127,8 +127,8 @@ class Activity:
             if self.meter.has_empty_batch:  # The mean loss of an empty Poisson batch is NaN.
                 known = [value for value in values if not np.isnan(value)]
             if known:
-                summarize = np.max if name == "privacy_epsilon" else np.mean
-                summaries[name] = float(summarize(known))
+                summary = np.max(known) if name == "privacy_epsilon" else np.mean(known)
+                summaries[name] = float(summary)
             elif name != "loss":  # A training loss of NaN would count as divergence.
                 summaries[name] = np.nan
         return summaries

@@ -66,7 +66,7 @@ def _idx(folder: Path, name: str, dimensions: int) -> NDArray[np.uint8]:
             f"{name} has {len(content) - header_size} bytes of data, but its header declares "
             f"{shape.prod()}; use a complete copy of the file"
         )
-    return np.frombuffer(content, np.uint8, offset=header_size).reshape(shape)
+    return np.frombuffer(content, np.uint8, offset=header_size).reshape(shape.tolist())
 
 
 def read_decompressed(path: Path) -> bytes:

@@ -127,8 +127,8 @@ def _exceeds_repeats(trained: Sequence[np.ndarray], matched: np.ndarray, total: 
         values_with = np.bincount(copies, minlength=copies.max() + 2)
         matches_with = np.bincount(_count(known, matched))
         for seen in np.flatnonzero(matches_with[1:]) + 1:
-            share = (seen + 1) * _upper_bound(values_with[seen + 1]) / len(known)
-            if _exceeds(matches_with[seen], total * share):
+            share = (seen + 1) * _upper_bound(int(values_with[seen + 1])) / len(known)
+            if _exceeds(int(matches_with[seen]), total * share):
                 return True
         repeated = len(known) - values_with[1]
         margin = _DEVIATIONS * math.sqrt(2 * repeated + 1)  # Repeats come at least in pairs.

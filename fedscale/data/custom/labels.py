@@ -410,7 +410,7 @@ def _check_classes(names: Sequence[str], splits: Sequence[np.ndarray]) -> None:
         remedy = "check its spelling or remove its samples"
         if all(map(is_number, names)):
             remedy = "remove its samples, or set task.name=regression if the labels are quantities"
-        name = names[unseen[0]][:80]
+        name = names[int(unseen[0])][:80]
         cause = f"class {name} is in the {split_name} set but not in the training set"
         raise BadDataError(likely_error(cause, remedy, names, sum(map(len, splits))))
 

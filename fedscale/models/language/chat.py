@@ -283,7 +283,7 @@ def _select_questions(split: Split, chat: ChatFormat, length: int, count: int) -
     for index in np.random.default_rng(0).permutation(len(split)):
         if len(questions) == count:
             break
-        messages = read_conversation(split, index)
+        messages = read_conversation(split, int(index))
         # A conversation gives at most one question: its latest response whose prompt fits.
         for turn in range(len(messages) - 1, 0, -1):
             if not _is_response(messages[turn]):

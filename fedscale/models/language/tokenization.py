@@ -180,7 +180,7 @@ def tokenize_texts(texts: Texts, tokenizer: Any, marked: bool) -> TokenizedTexts
     batch_starts = np.flatnonzero(np.diff(by_count + by_bytes)) + 1
     ids_per_text = []
     for indices in np.split(np.arange(len(texts)), batch_starts):
-        batch = [texts[index] for index in indices]
+        batch = [texts[index] for index in indices.tolist()]
         for ids in tokenizer(batch, add_special_tokens=marked)["input_ids"]:
             ids_per_text.append(np.array(ids, np.int32))
     return concatenate_texts(ids_per_text)

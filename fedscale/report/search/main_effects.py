@@ -66,7 +66,7 @@ def _numeric_features(
     step = distribution.step or 0
     # Optuna draws a stepped value from this wider range, and then rounds it.
     ends = np.array([distribution.low - step / 2, distribution.high + step / 2])
-    spaced = np.geomspace if distribution.log else np.linspace
+    spaced: Any = np.geomspace if distribution.log else np.linspace
     grid = spaced(ends[0], ends[1], 2 * _GRID_SIZE + 1)[1::2]  # the centres of equal parts
     if step:
         grid = distribution.low + step * np.round((grid - distribution.low) / step)

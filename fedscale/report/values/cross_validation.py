@@ -252,13 +252,13 @@ def seed_means(
     values = {name: done[name].astype(float).tolist() for name in metrics}
     configurations = done.groupby([datasets, *keys], dropna=False, observed=True).ngroup()
 
-    first_rows = []
+    first_rows: list[int] = []
     means: dict[str, list[float]] = {name: [] for name in metrics}
     for positions in configurations.groupby(configurations).indices.values():
         folds = folds_by_dataset[datasets.iloc[positions[0]]]
         position_of = {pairs[position]: position for position in positions}
         seeds = complete_seeds(position_of, folds)
-        first_rows += [position_of[seed, folds.tested[0]] for seed in seeds]
+        first_rows += [int(position_of[seed, folds.tested[0]]) for seed in seeds]
         for name in metrics:
             own = {pair: values[name][position] for pair, position in position_of.items()}
             by_seed = FoldValues.of(own, folds, name not in must_be_defined).means

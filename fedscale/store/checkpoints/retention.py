@@ -6,7 +6,7 @@ its source run. Those copies may differ, for example by rounding on two machines
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import cache, cached_property
 
 from fedscale.store.checkpoints import checkpoint_files
@@ -67,7 +67,7 @@ class Retention:
     ) -> list[CheckpointFiles]:
         """Return the copies of a run that are unfinished, equal to a kept one, or not needed."""
         remaining = list(kept)
-        digest_of = cache(CheckpointFiles.tensor_digest)
+        digest_of: Callable[..., str] = cache(CheckpointFiles.tensor_digest)
         dispensable = []
         for copy in candidates:
             is_unique = copy.is_final() and all(
