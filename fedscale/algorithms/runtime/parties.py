@@ -649,7 +649,8 @@ class Client(Party):
         if loss is None and self._is_in_client_update():
             hook = self._environment.loss_hook
             if hook and self._environment.has_custom_loss:
-                loss = self._hook_loss(hook)
+                # mypy binds the `partial` that a property returns, as if it were a method.
+                loss = self._hook_loss(hook)  # type: ignore[arg-type]
         optimizer = self._optimizer(parameters, model, is_internal=True)
         trained_parameters = parameters_in(optimizer.param_groups)
         uses_defaults = loss is None and loader is None

@@ -35,7 +35,7 @@ from fedscale.engine.evaluation.evaluation_reports import PopulationReport, Work
 from fedscale.engine.rounds.asynchronous import AsyncGossipStages, AsyncServerStages
 from fedscale.engine.rounds.gossip import GossipStages
 from fedscale.engine.rounds.server import ServerStages
-from fedscale.engine.rounds.stages import Future, Stages, Updates, Workers
+from fedscale.engine.rounds.stages import Future, Stages, Workers
 from fedscale.local.sgd import general_rate
 from fedscale.updates.transform import UpdateTransform, active_transforms
 
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from fedscale.engine.worker import ClientWorker
 
 
-def _run_round(stages: Stages[Updates]) -> None:
+def _run_round[Updates](stages: Stages[Updates]) -> None:
     """Run the five stages once: for a whole round, or for one part of a divided round."""
     cohort = stages.select()
     messages = stages.broadcast(cohort)

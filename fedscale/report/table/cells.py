@@ -17,7 +17,7 @@ import pandas as pd
 
 from fedscale.report.table import markup
 from fedscale.report.table.model import Cell
-from fedscale.report.table.samples import Key, Sample
+from fedscale.report.table.samples import Sample
 from fedscale.report.values import rank
 
 RISING = "↗"
@@ -53,7 +53,7 @@ def uniform(style: Style, samples: Iterable[Sample]) -> Style:
     return replace(style, number_format=chosen, zero_spread=style.zero_spread or has_spread)
 
 
-def format_column(samples: Mapping[Key, Sample], style: Style, seeds: int) -> dict[Key, Cell]:
+def format_column[Key](samples: Mapping[Key, Sample], style: Style, seeds: int) -> dict[Key, Cell]:
     """Return the texts of cells that compete. Means that are written alike tie for the best.
 
     Args:
@@ -108,7 +108,9 @@ def reached_note(reached: float, runs: float) -> str:
     return f" ({reached:.0f} of {runs:.0f})" if reached < runs else ""
 
 
-def _bold_rows(texts: Mapping[Key, str], samples: Mapping[Key, Sample], style: Style) -> set[Key]:
+def _bold_rows[Key](
+    texts: Mapping[Key, str], samples: Mapping[Key, Sample], style: Style
+) -> set[Key]:
     """Return the cells with the best of the printed means `texts`, unless none is to be bold."""
     if not style.best or len(samples) < 2:
         return set()
