@@ -56,7 +56,7 @@ def test_every_direct_dependency_is_pinned():
 def test_cluster_setup_uses_the_pinned_versions():
     commands = yaml.safe_load((ROOT / "cluster.yaml").read_text())["setup_commands"]
     declared = re.findall(
-        r"([a-z0-9_.-]+)==([^ ]+)", next(c for c in commands if "constraints.txt" in c)
+        r"([a-z0-9_.-]+)==([^ ]+)", next(c for c in commands if "-c constraints.txt" in c)
     )
     assert declared and all(
         pins()[canonicalize_name(name)] == version for name, version in declared
