@@ -55,7 +55,7 @@ class System:
     launcher: tuple[str, ...] = ()
 
 
-FLOWER = "flwr[simulation]==1.42.0"
+FLOWER = "flwr[simulation]==1.47.0"
 TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2")
 SYSTEMS = {
     "fedscale": System("ours.py"),
@@ -149,7 +149,9 @@ def environment(envs: Path, requirement: str) -> Path:
     if not marker.exists() or marker.read_text() != requirement:
         print(f"installing {requirement} into {folder} ...", flush=True)
         subprocess.run([sys.executable, "-m", "venv", "--clear", folder], check=True)
-        subprocess.run([python, "-m", "pip", "install", "-qq", requirement], check=True)
+        # pfl-research is pure Python and runs here, but declares no version after 3.12.
+        options = ["--ignore-requires-python"] if requirement.startswith("pfl") else []
+        subprocess.run([python, "-m", "pip", "install", "-qq", *options, requirement], check=True)
         (site,) = folder.glob("lib/python*/site-packages")
         # This path is searched last, so the peer's dependencies take precedence.
         (site / "torch.pth").write_text(str(Path(torch.__file__).parent.parent))

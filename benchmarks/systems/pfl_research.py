@@ -1,5 +1,6 @@
 """Run the workload in pfl-research under torchrun. Usage: pfl_research.py WORKLOAD RESULT"""
 
+import asyncio
 import os
 import sys
 import time
@@ -55,6 +56,7 @@ def main(path, result):
         return PyTorchTensorDataset(work.data(len(timer.times), client), user_id=str(client))
 
     data = FederatedDataset(user, get_user_sampler("minimize_reuse", range(work.clients)))
+    asyncio.set_event_loop(asyncio.new_event_loop())  # pfl-research expects one to exist.
     FederatedAveraging().run(
         algorithm_params=NNAlgorithmParams(
             central_num_iterations=work.rounds,

@@ -1,5 +1,7 @@
 """Run a case of population.py in pfl-research, in one process."""
 
+import asyncio
+
 import sampled
 import torch
 import torch.nn.functional as F
@@ -34,6 +36,7 @@ def run(case: Case, meter: Meter) -> dict[str, float]:
         lambda client: PyTorchTensorDataset(baseline.data(client), user_id=str(client)),
         get_user_sampler("random", range(case.clients)),
     )
+    asyncio.set_event_loop(asyncio.new_event_loop())  # pfl-research expects one to exist.
     FederatedAveraging().run(
         algorithm_params=NNAlgorithmParams(
             central_num_iterations=case.rounds,
