@@ -90,7 +90,7 @@ $(VENV)/created:
 	@touch $@
 
 $(VENV)/constraints-$(TORCH_BUILD).txt: constraints.txt | $(VENV)/created
-	@grep -Ev '^($(UNPINNED))' $< > $@
+	@sed -E '/^($(UNPINNED))/d' $< > $@
 
 # Only these two packages come from PyTorch's index. The next step installs their dependencies.
 $(VENV)/torch-%: $(PINS) $(VENV)/created

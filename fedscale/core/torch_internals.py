@@ -176,11 +176,6 @@ def replace_convolution(layer: nn.Conv2d, convolve: Callable[..., Tensor]) -> No
     vars(layer).setdefault("_conv_forward", convolve)
 
 
-def restore_convolution(layer: nn.Module) -> None:
-    """Undo `replace_convolution`."""
-    vars(layer).pop("_conv_forward", None)
-
-
 def default_convolution(layer: nn.Conv2d, x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
     """Call the method that `replace_convolution` has replaced."""
     return nn.Conv2d._conv_forward(layer, x, weight, bias)

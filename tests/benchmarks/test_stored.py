@@ -21,7 +21,6 @@ from fedscale.data import catalogue
 from fedscale.report import build, dispatch
 from fedscale.report.figures import legends
 from fedscale.report.html import html_report
-from fedscale.report.search import tuning
 from fedscale.report.values.view import SweepView
 from fedscale.store.parquet.store import write_rows, write_run
 from fedscale.store.searches import baselines, caveats
@@ -241,8 +240,8 @@ def test_baselines_that_the_full_command_would_not_give_are_not_kept(lab, argume
 
 @pytest.mark.slow
 def test_only_the_own_method_is_trained_and_paired_with_the_stored_ones(lab, monkeypatch):
-    for module in (build, tuning):  # The figures are drawn, but rendering them takes seconds.
-        monkeypatch.setattr(module, "save", lambda *_: [])
+    # The figures are drawn, but rendering them takes seconds.
+    monkeypatch.setattr(build, "save", lambda *_: [])
     monkeypatch.setitem(caveats._REMARKS, "ours", caveats._EXTRA_TRIALS)
     status, output = command(f"sweep lab.py:Mine {OURS} --tune 3 --baselines stored")
     assert status == 0, output

@@ -3,6 +3,7 @@
 import _ctypes
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -65,6 +66,21 @@ def other_cudnn(tmp_path):
     return folder
 
 
+@pytest.fixture
+def driver(tmp_path):
+    """Return a folder with a driver that finds no GPU. One part of cuDNN needs it to load."""
+    part = CUDNN / "libcudnn_engines_runtime_compiled.so.9"
+    symbols = subprocess.check_output(["nm", "--dynamic", "--undefined-only", part], text=True)
+    no_device = 100
+    functions = re.findall(r"\bcu[A-Z]\w+", symbols)
+    source = "\n".join(f"int {name}() {{ return {no_device}; }}" for name in functions)
+    library = tmp_path / "driver" / "libcuda.so.1"
+    library.parent.mkdir()
+    command = ["gcc", "-shared", "-fPIC", "-x", "c", "-", "-o", library]
+    subprocess.run(command, input=source, text=True, check=True)
+    return library.parent
+
+
 def start_worker(device, **variables):
     command = [sys.executable, "-c", WORKER, device]
     return json.loads(subprocess.check_output(command, env=os.environ | variables))
@@ -79,8 +95,8 @@ def doctor_says():
 
 @pytest.mark.slow
 @needs_cuda_build
-def test_a_gpu_worker_uses_its_own_cudnn_and_precompiled_kernels(other_cudnn):
-    assert start_worker("cuda", LD_LIBRARY_PATH=f"/missing:{other_cudnn}") == {
+def test_a_gpu_worker_uses_its_own_cudnn_and_precompiled_kernels(other_cudnn, driver):
+    assert start_worker("cuda", LD_LIBRARY_PATH=f"/missing:{other_cudnn}:{driver}") == {
         "cudnn": "CUDNN_STATUS_SUCCESS",
         "triton": False,
         "cudnn attention": False,

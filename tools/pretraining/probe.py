@@ -125,7 +125,7 @@ def linear_probe(
     )
 
     def regression(strength: float) -> LogisticRegression:
-        return LogisticRegression(C=strength, max_iter=1000)
+        return LogisticRegression(alpha=1 / strength, max_iter=1000)
 
     def validation_accuracy(strength: float) -> float:
         return float(regression(strength).fit(x, y).score(held_x, held_y))

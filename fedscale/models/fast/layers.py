@@ -16,7 +16,6 @@ from fedscale.core.torch_internals import (
     default_convolution,
     may_observe_operators,
     replace_convolution,
-    restore_convolution,
 )
 from fedscale.models.fast import convolutions, onednn
 from fedscale.models.fast.layouts import layout_of, to_layout
@@ -30,17 +29,6 @@ def accelerate(module: nn.Module) -> None:
             replace_convolution(layer, partial(_convolve, layer))
         elif type(layer) is nn.MaxPool2d and not has_own_forward(layer):
             vars(layer)["forward"] = partial(_pool, layer)
-        else:
-            continue
-        vars(layer)["__prepare_scriptable__"] = partial(_restored, layer)
-
-
-def _restored(layer: nn.Module) -> nn.Module:
-    """Give a layer its own methods back, because TorchScript cannot compile the replacements."""
-    restore_convolution(layer)
-    if not has_own_forward(layer):
-        vars(layer).pop("forward", None)
-    return layer
 
 
 def _is_recorded() -> bool:

@@ -196,16 +196,13 @@ def count_flops(model, images):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:.*torch.jit")
 @pytest.mark.parametrize(
     "use",
     [
         count_flops,
-        lambda model, x: torch.jit.script(model)(x),
-        lambda model, x: torch.jit.trace(model, x)(x[:3]),
         lambda model, x: torch.compile(model, backend="eager", fullgraph=True)(x),
     ],
-    ids=["count", "script", "trace", "compile"],
+    ids=["count", "compile"],
 )
 def test_compilers_and_counters_see_pytorchs_own_operators(use):
     model = nn.Sequential(nn.Conv2d(32, 32, 7, padding=3), nn.MaxPool2d(2))
