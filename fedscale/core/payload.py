@@ -28,9 +28,6 @@ DRAWS = "kept.draws"
 """The entry with each client's seed for the model's next random draw in training, (C,) int64."""
 BATCH_NORM = "<BatchNorm>"
 """A name for `Part.not_sent` that matches all parameters and buffers of BatchNorm layers."""
-ROWS_PER_BLOCK = 4
-"""MKL rounds an incomplete block of rows differently. Without padding, a receiver's mean would
-depend on the number of clients on its worker."""
 SPARSE_PRODUCT = 128
 """Above this many senders and values per sender, mostly zero weights are multiplied sparsely."""
 
@@ -212,14 +209,24 @@ def mean_merge(weights: torch.Tensor | np.ndarray, received: torch.Tensor) -> to
             )
     sum_dtype = torch.promote_types(received.dtype, torch.float32)
     matrix = matrix.to(received.device, sum_dtype, non_blocking=received.is_cuda)
-    receivers = len(matrix)
     is_large = min(flat.shape) > SPARSE_PRODUCT
     if is_large and 10 * int(matrix.count_nonzero()) < matrix.numel():  # under 10 % are nonzero
-        matrix = matrix.to_sparse()
-    elif matrix.is_cpu:
-        matrix = torch.nn.functional.pad(matrix, (0, 0, 0, -receivers % ROWS_PER_BLOCK))
-    mixed = (matrix @ flat.to(sum_dtype))[:receivers]
-    return mixed.to(received.dtype).reshape(receivers, *received.shape[1:])
+        mixed = matrix.to_sparse() @ flat.to(sum_dtype)
+    else:
+        mixed = _padded_product(matrix, flat.to(sum_dtype))
+    return mixed.to(received.dtype).reshape(matrix.shape[0], *received.shape[1:])
+
+
+def _padded_product(left: torch.Tensor, right: torch.Tensor) -> torch.Tensor:
+    """Return `left @ right`, rounded in the same way whichever other clients share the worker.
+
+    MKL has other kernels for an incomplete block of four rows, and for fewer than 16 columns.
+    """
+    rows, columns = len(left), right.shape[1]
+    left = torch.nn.functional.pad(left, (0, 0, 0, -rows % 4))
+    if columns < 16:
+        right = torch.nn.functional.pad(right, (0, 16 - columns))
+    return (left @ right)[:rows, :columns].contiguous()
 
 
 def find_distinct_models(

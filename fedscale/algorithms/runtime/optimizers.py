@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from fedscale.core.containers.mappings import without
 from fedscale.core.part import Clients
 from fedscale.core.payload import Payload
-from fedscale.core.torch_internals import add_to_all, scale_all, sums
+from fedscale.core.torch_internals import add_to_all, scale_all, sums, tree_map_only
 from fedscale.local import lean_optimizers
 from fedscale.local.optimizers import SGD, Adam, AdamW, Optimizer
 from fedscale.local.plain import batched_gradients, batched_parameters
@@ -258,6 +258,12 @@ class _ComponentOptimizer(torch.optim.Optimizer):
         self._names = names
         self._settings = settings
         self._clients = clients
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Load the state in the parameters' dtype, to which PyTorch would cast it and warn."""
+        dtype = self.param_groups[0]["params"][0].dtype
+        state = tree_map_only(Tensor, lambda value: value.to(dtype), state_dict["state"])
+        super().load_state_dict(state_dict | {"state": state})
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> None:  # type: ignore[override]
