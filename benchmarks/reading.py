@@ -49,7 +49,7 @@ def write_records(path: Path, rows: int) -> None:
     rng = np.random.default_rng(0)
     columns = {
         "patient_id": [f"P{number}" for number in rng.integers(0, rows // 5, rows)],
-        "date": np.datetime64("2020-01-01") + rng.integers(0, 1000, rows),
+        "date": np.datetime64("2020-01-01") + rng.integers(0, 1000, rows).astype("m8[D]"),
         "age": pa.array(rng.integers(18, 90, rows), mask=rng.random(rows) < 0.05),
         "weight": pa.array(rng.normal(75, 12, rows).round(1), mask=rng.random(rows) < 0.2),
         "income": rng.lognormal(10, 1, rows).round(2),

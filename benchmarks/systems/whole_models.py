@@ -1,7 +1,7 @@
 """The models of whole_run.py, for ten classes.
 
-Those with one input channel take Fashion-MNIST, and the others CIFAR-10. The last four were not
-used to tune fedscale's kernels.
+Those with one input channel take Fashion-MNIST, and the others CIFAR-10. The last four were
+held back from the first tuning of fedscale's kernels.
 """
 
 from __future__ import annotations
