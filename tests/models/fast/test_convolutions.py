@@ -205,6 +205,7 @@ def count_flops(model, images):
     ids=["count", "compile"],
 )
 def test_compilers_and_counters_see_pytorchs_own_operators(use):
+    torch.compiler.reset()  # The compiler skips code on which it has given up in another test.
     model = nn.Sequential(nn.Conv2d(32, 32, 7, padding=3), nn.MaxPool2d(2))
     images = torch.randn(16, 32, 8, 8)
     assert torch.equal(use(accelerated(model), images), use(model, images))
