@@ -6,6 +6,7 @@ workers use import those libraries directly. Reports import `special` from here.
 
 from __future__ import annotations
 
+import atexit
 import gc
 import sys
 from collections.abc import Callable, Iterator
@@ -32,6 +33,13 @@ def quick_imports() -> Iterator[None]:
             gc.freeze()
         if was_enabled:
             gc.enable()
+
+
+@atexit.register
+def _unfreeze_for_triton() -> None:
+    """Let Python free Triton's frozen objects at exit, or Triton prints a report of their leaks."""
+    if "triton" in sys.modules:
+        gc.unfreeze()
 
 
 class _Lazy:

@@ -53,3 +53,11 @@ def test_loading_a_table_imports_no_components(results):
 )
 def test_a_command_imports_only_what_it_uses(program, unused, results):
     assert not imported_by(program, results) & unused
+
+
+@pytest.mark.slow
+def test_a_process_that_has_imported_triton_ends_without_a_report_of_leaks():
+    pytest.importorskip("triton")
+    program = "from fedscale.core.lazy import quick_imports\nwith quick_imports(): import triton"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+    assert (done.returncode, done.stderr) == (0, "")
