@@ -71,7 +71,8 @@ def test_nodes_install_the_pinned_project_with_extras(path):
     content = read(path)
     assert content["file_mounts"]["~/fedscale"] == "."
     installer, *install = [line for line in content["setup_commands"] if "pip install " in line]
-    assert installer.endswith("--upgrade pip") or "uv venv --quiet --clear --seed" in installer
+    newest_pip = {AWS: "--seed --python 3.14 ~/fedscale-venv)", OWN: "--upgrade pip"}
+    assert installer.endswith(newest_pip[path])
     assert len(install) == 1 and install[0].startswith("cd ~/fedscale && python -m pip install")
     assert "-c constraints.txt" in install[0] and install[0].endswith(EXTRAS)
     for package in re.findall(r" ([a-z0-9]+(?:[=<>!~]\S+)?)(?= )", install[0].split("txt")[1]):

@@ -584,8 +584,11 @@ REFUSED = [
     ("net.py:frozen", "has no trainable parameters"),
     ("net.py:wide", r"returns \(4, 11\) for 4 samples of 10 classes; it must .* \(4, 10\)"),
     ("net.py:Pair", "none of the model's outputs"),
-    ("net.py:wrong", r"fails on a batch of float32 \(4, 1, 28, 28\): RuntimeError: .*mat1 and"),
-    ("net.py:Forward", r"\(4, 1, 28, 28\): net.py:20: RuntimeError: .*mat1 and mat2"),
+    (
+        "net.py:wrong",
+        r"fails on a batch of float32 \(4, 1, 28, 28\): RuntimeError: addmm: mat1 and mat2",
+    ),
+    ("net.py:Forward", r"\(4, 1, 28, 28\): net.py:20: RuntimeError: addmm: mat1 and mat2"),
     ("net.py:Lost", "the model's output is not finite"),
     ("net.py:Detached", "the model's output does not depend on any trainable parameter"),
     ("net.py:asks", "requires the argument width, .* only num_classes and shape"),
