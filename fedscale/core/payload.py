@@ -28,6 +28,10 @@ DRAWS = "kept.draws"
 """The entry with each client's seed for the model's next random draw in training, (C,) int64."""
 BATCH_NORM = "<BatchNorm>"
 """A name for `Part.not_sent` that matches all parameters and buffers of BatchNorm layers."""
+_MKL_BLOCK_ROWS = 4
+"""MKL rounds the rows of an incomplete block differently."""
+_MKL_MIN_COLUMNS = 16
+"""MKL may add the terms of a narrower product in another order."""
 SPARSE_PRODUCT = 128
 """Above this many senders and values per sender, mostly zero weights are multiplied sparsely."""
 
@@ -218,14 +222,14 @@ def mean_merge(weights: torch.Tensor | np.ndarray, received: torch.Tensor) -> to
 
 
 def _padded_product(left: torch.Tensor, right: torch.Tensor) -> torch.Tensor:
-    """Return `left @ right`, rounded in the same way whichever other clients share the worker.
+    """Return `left @ right`, padded so that MKL uses the same kernel for any group of clients.
 
-    MKL has other kernels for an incomplete block of four rows, and for fewer than 16 columns.
+    With a few hundred senders, MKL splits the sum, and the rounding can still depend on the group.
     """
     rows, columns = len(left), right.shape[1]
-    left = torch.nn.functional.pad(left, (0, 0, 0, -rows % 4))
-    if columns < 16:
-        right = torch.nn.functional.pad(right, (0, 16 - columns))
+    left = torch.nn.functional.pad(left, (0, 0, 0, -rows % _MKL_BLOCK_ROWS))
+    if columns < _MKL_MIN_COLUMNS:
+        right = torch.nn.functional.pad(right, (0, _MKL_MIN_COLUMNS - columns))
     return (left @ right)[:rows, :columns].contiguous()
 
 
