@@ -299,8 +299,9 @@ def test_a_print_from_dark_mode_has_dark_labels_and_names_its_filters(unstable, 
         tab.get_by_label("filter seed").select_option("0")
         tab.emulate_media(media="print")
         assert tab.get_by_text("filtered by seed=0").is_visible()
-        label = tab.locator("#charts .ytick text").first
-        assert label.evaluate("(label) => getComputedStyle(label).fill") == "rgb(27, 31, 36)"
+        # Plotly is replacing the labels, so one call must both find a label and read its colour.
+        fill = tab.evaluate("getComputedStyle(document.querySelector('#charts .ytick text')).fill")
+        assert fill == "rgb(27, 31, 36)"
 
 
 @pytest.mark.usefixtures("without_ray")
