@@ -16,7 +16,7 @@ import sys
 import tempfile
 import time
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -340,6 +340,25 @@ def omit_trials_from_snapshots(wrapper: Any) -> None:
         controller = wrapper._tune_controller  # A scheduler's `on_trial_add` gets a wrapper.
         if controller._get_trial_checkpoints is not dict:
             controller._get_trial_checkpoints = dict
+
+
+@contextmanager
+def synchronous_snapshots() -> Iterator[None]:
+    """Make Ray Tune copy its snapshots in the calling thread inside a `with` block.
+
+    Its background thread would outlive an interrupted experiment, and write into the experiment's
+    temporary folder while that is being deleted.
+    """
+    with ExitStack() as undo:
+        with _fallback("a second Ctrl-C may leave temporary files behind"):
+            from ray.train._internal.syncer import _BackgroundSyncer
+
+            def copy_now(syncer: Any, command: tuple[Callable[..., None], dict[str, Any]]) -> None:
+                copy, arguments = command
+                copy(**arguments)
+
+            undo.enter_context(_override(_BackgroundSyncer, "_launch_sync_process", copy_now))
+        yield
 
 
 def keep_idle_actors(controller: Any, trial: Any, count: int) -> None:

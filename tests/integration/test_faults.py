@@ -80,6 +80,31 @@ fs.Sweep(
     report=lambda results, name: [],
 ).main()
 """
+SIGINTS_DURING_A_SNAPSHOT = """
+import os
+import signal
+import time
+
+from fedscale.sweep.tune_runner import import_tune
+
+import_tune()
+from ray.train._internal import storage
+
+upload = storage._upload_to_fs_path
+
+
+def interrupted_upload(**arguments):
+    for _ in range(2):
+        os.kill(os.getpid(), signal.SIGINT)
+        time.sleep(0.2)
+    for _ in range(200):
+        upload(**arguments)
+        time.sleep(0.01)
+
+
+storage._upload_to_fs_path = interrupted_upload
+"""
+"""Makes Ray Tune's copy of its snapshot slow, and sends two SIGINTs during it."""
 
 
 class FakeMemory:
@@ -240,6 +265,15 @@ def test_second_sigint_stops_immediately_and_leaves_no_processes(sweep):
     assert len(rounds) and not rounds.duplicated(["run_id", "round"]).any()
     survivors = psutil.wait_procs(descendants, timeout=10)[1]
     assert all(process.status() == psutil.STATUS_ZOMBIE for process in survivors)
+
+
+def test_second_sigint_during_a_snapshot_leaves_no_temporary_files(sweep, tmp_path_factory):
+    temporary = tmp_path_factory.mktemp("temporary")
+    (sweep.folder / "study.py").write_text(SIGINTS_DURING_A_SNAPSHOT + SCRIPT)
+    sweep.start(launcher=["env", f"TMPDIR={temporary}"])
+    stdout = sweep.finish(130)
+    assert "stopping gracefully" in stdout and re.search(r"resume with: \S*python ", stdout)
+    assert list(temporary.glob("fedscale-*")) == []
 
 
 def test_sigint_before_the_first_run_stops_the_sweep(sweep):

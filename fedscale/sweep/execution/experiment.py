@@ -24,7 +24,7 @@ import ray
 from ray import tune
 from ray.tune.search import Searcher
 
-from fedscale.cluster import capacity, output
+from fedscale.cluster import capacity, output, ray_internals
 from fedscale.cluster.deaths import surviving_memory_kills, take_last_output
 from fedscale.cluster.node_check import node_check
 from fedscale.cluster.unattended import NO_TERMINAL
@@ -381,6 +381,7 @@ def _run_experiment(relay: _Relay, stop: StopHandler) -> None:
         surviving_memory_kills(),
         # Nothing reads Tune's own files, and only this process writes them.
         tempfile.TemporaryDirectory(prefix="fedscale-tune-") as scratch,
+        ray_internals.synchronous_snapshots(),
     ):
         trainable = tune.with_parameters(Trial, shared=first.context, _check=relay.nodes.check)
         tuner = tune.Tuner(
