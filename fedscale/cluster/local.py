@@ -24,6 +24,7 @@ from rich.filesize import decimal
 from fedscale.cluster import ray_internals
 from fedscale.config import ConfigError
 from fedscale.core.machine import cpu_count, local_gpus
+from fedscale.core.signals import deferred_interrupt
 
 BLOCKS_SIGNALS = sys.platform == "linux"
 """Whether Ray's processes block the termination signals that are meant for the driver."""
@@ -57,7 +58,8 @@ def session(**options: Any) -> Iterator[None]:
         try:
             yield
         finally:
-            _shutdown()
+            with deferred_interrupt():
+                _shutdown()
 
 
 def _start(folder: Path, options: dict[str, Any]) -> None:
@@ -130,7 +132,8 @@ def _session_directory() -> Iterator[Path]:
         try:
             yield folder
         finally:
-            _remove(folder)
+            with deferred_interrupt():
+                _remove(folder)
 
 
 def _remove_if_abandoned(folder: Path) -> None:

@@ -4,6 +4,7 @@ import fcntl
 import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -13,6 +14,8 @@ import pytest
 
 from fedscale.cluster import local, sessions
 from fedscale.config import ConfigError
+from fedscale.core.signals import signal_handlers
+from fedscale.sweep.execution import experiment
 
 TOOLS = ("strace", "unshare", "ip")
 PRIVATE_NETWORK = """
@@ -94,6 +97,46 @@ def test_other_users_cannot_enter_the_folder_that_ray_opens_to_them(short_tmp, m
     with local.session():
         (directory,) = short_tmp.glob("ray/*")
         assert list(directory.rglob("logs")) and directory.stat().st_mode & 0o777 == 0o700
+
+
+@pytest.fixture
+def ctrl_c_raises():
+    """Tests that run in the background inherit an ignored SIGINT."""
+    with signal_handlers({signal.SIGINT: signal.default_int_handler}):
+        yield
+
+
+@pytest.mark.usefixtures("ctrl_c_raises", "short_tmp")
+@pytest.mark.parametrize(("presses", "finishes"), [(1, True), (2, False)])
+def test_only_a_repeated_ctrl_c_interrupts_rays_shutdown(monkeypatch, presses, finishes):
+    finished = []
+
+    def shutdown():
+        for _ in range(presses):
+            signal.raise_signal(signal.SIGINT)
+        finished.append(True)
+
+    monkeypatch.setattr(local.ray_internals, "init_local", lambda folder, **_: None)
+    monkeypatch.setattr(local, "_shutdown", shutdown)
+    with pytest.raises(KeyboardInterrupt), local.session():
+        pass
+    assert bool(finished) == finishes
+
+
+@pytest.mark.usefixtures("ctrl_c_raises", "short_tmp")
+@pytest.mark.parametrize("temporary_folder", [local._session_directory, experiment._scratch_folder])
+def test_ctrl_c_waits_until_a_temporary_folder_is_deleted(monkeypatch, temporary_folder):
+    rmtree = shutil.rmtree
+
+    def interrupted_rmtree(*arguments, **options):
+        signal.raise_signal(signal.SIGINT)
+        rmtree(*arguments, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(shutil, "rmtree", interrupted_rmtree)
+        with pytest.raises(KeyboardInterrupt), temporary_folder() as folder:
+            pass
+    assert not Path(folder).exists()
 
 
 def test_ray_error_events_are_kept_until_the_next_session(short_tmp):

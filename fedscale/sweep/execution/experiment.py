@@ -14,8 +14,8 @@ from __future__ import annotations
 
 import tempfile
 import time
-from collections.abc import Callable, Generator, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
@@ -29,6 +29,7 @@ from fedscale.cluster.deaths import surviving_memory_kills, take_last_output
 from fedscale.cluster.node_check import node_check
 from fedscale.cluster.unattended import NO_TERMINAL
 from fedscale.config import RunConfig
+from fedscale.core.signals import deferred_interrupt
 from fedscale.engine.diagnosis import Diagnosis
 from fedscale.store import activity
 from fedscale.store.io import files, logs
@@ -379,9 +380,7 @@ def _run_experiment(relay: _Relay, stop: StopHandler) -> None:
         # Tune may queue enough trials to fill the cluster; by default, it queues only one.
         backlog.pending_trials(first.parallel_trials),
         surviving_memory_kills(),
-        # Nothing reads Tune's own files, and only this process writes them.
-        tempfile.TemporaryDirectory(prefix="fedscale-tune-") as scratch,
-        ray_internals.synchronous_snapshots(),
+        _scratch_folder() as scratch,
     ):
         trainable = tune.with_parameters(Trial, shared=first.context, _check=relay.nodes.check)
         tuner = tune.Tuner(
@@ -412,6 +411,18 @@ def _run_experiment(relay: _Relay, stop: StopHandler) -> None:
             relay.stage.on_abort(reason)
     if relay.retries.stop_reason:
         relay.stage.on_abort(relay.retries.stop_reason)
+
+
+@contextmanager
+def _scratch_folder() -> Iterator[str]:
+    """Provide a folder for Tune's own files, which nothing reads and only this process writes."""
+    folder = tempfile.TemporaryDirectory(prefix="fedscale-tune-")
+    try:
+        with ray_internals.synchronous_snapshots():
+            yield folder.name
+    finally:
+        with deferred_interrupt():
+            folder.cleanup()
 
 
 def _folder_name(trial: TuneTrial) -> str:

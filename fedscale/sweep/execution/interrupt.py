@@ -12,15 +12,14 @@ import shlex
 import shutil
 import signal
 import sys
-import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from types import FrameType
-from typing import Any
 
 from rich.console import Console
 
 from fedscale.core.credentials import without_credentials
+from fedscale.core.signals import deferred_interrupt, signal_handlers
 from fedscale.store.history.invocation import typed_arguments
 
 STOPPED = 130
@@ -52,7 +51,7 @@ class StopHandler:
         The signal is also remembered, so that `check` can raise the exception again if a library
         has swallowed it.
         """
-        with _signal_handlers(dict.fromkeys(SIGNALS, self._stop_immediately)):
+        with signal_handlers(dict.fromkeys(SIGNALS, self._stop_immediately)):
             yield
 
     def _stop_immediately(self, number: int, frame: FrameType | None) -> None:
@@ -78,7 +77,7 @@ class StopHandler:
         os.environ["TUNE_DISABLE_SIGINT_HANDLER"] = "1"
         # Until then, SIGUSR1 is ignored, because its default action would end the process.
         handlers = {signal.SIGUSR1: signal.SIG_IGN, **dict.fromkeys(SIGNALS, self._stop_gracefully)}
-        with _signal_handlers(handlers):
+        with signal_handlers(handlers):
             yield
 
     def _stop_gracefully(self, number: int, frame: FrameType | None) -> None:
@@ -91,38 +90,9 @@ class StopHandler:
         has_tune_started = signal.getsignal(signal.SIGUSR1) is not signal.SIG_IGN
         if not has_tune_started:  # There are no trials to shut down.
             raise KeyboardInterrupt
-        self._announce_graceful_stop()
-        signal.raise_signal(signal.SIGUSR1)
-
-    def _announce_graceful_stop(self) -> None:
-        """Print a message, and then raise KeyboardInterrupt if Ctrl-C was pressed meanwhile."""
-        # Rich would print the line again if an exception interrupted it. During the call, a Ctrl-C
-        # is therefore only recorded.
-        received: list[int] = []
-        with _signal_handlers({signal.SIGINT: lambda number, _: received.append(number)}):
+        with deferred_interrupt():  # Rich would print an interrupted line again.
             self.console.print("stopping gracefully (press Ctrl-C again to stop immediately) ...")
-        if received:
-            raise KeyboardInterrupt
-
-
-@contextmanager
-def _signal_handlers(handlers: Mapping[signal.Signals, Any]) -> Iterator[None]:
-    """Install signal handlers for the block; does nothing outside the main thread."""
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    previous_handlers = {number: signal.getsignal(number) for number in handlers}
-    # A process that was started with `nohup` ignores SIGHUP, and must continue to do so. Without an
-    # entry in `previous_handlers`, that signal's handler is neither replaced nor restored.
-    if previous_handlers.get(signal.SIGHUP) == signal.SIG_IGN:
-        del previous_handlers[signal.SIGHUP]
-    for number in previous_handlers:
-        signal.signal(number, handlers[number])
-    try:
-        yield
-    finally:
-        for number, handler in previous_handlers.items():
-            signal.signal(number, handler)
+        signal.raise_signal(signal.SIGUSR1)
 
 
 @contextmanager
@@ -133,9 +103,9 @@ def keeping_sigterm(session: AbstractContextManager[None]) -> Iterator[None]:
     """
     current = {signal.SIGTERM: signal.getsignal(signal.SIGTERM)}
     with (
-        _signal_handlers(current),  # This restores the current handler after the session has ended.
+        signal_handlers(current),  # This restores the current handler after the session has ended.
         session,  # Ray installs its own handler here.
-        _signal_handlers(current),  # This reinstalls the current handler while the session lasts.
+        signal_handlers(current),  # This reinstalls the current handler while the session lasts.
     ):
         yield
 
