@@ -355,7 +355,8 @@ def synchronous_snapshots() -> Iterator[None]:
 
             def copy_now(syncer: Any, command: tuple[Callable[..., None], dict[str, Any]]) -> None:
                 copy, arguments = command
-                copy(**arguments)
+                with suppress(OSError):  # Tune also continues after a failed copy.
+                    copy(**arguments)
 
             undo.enter_context(_override(_BackgroundSyncer, "_launch_sync_process", copy_now))
         yield

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+from pyarrow.fs import LocalFileSystem
 from ray._private import node, ray_constants
 
 import fedscale
@@ -53,6 +54,20 @@ def test_missing_interface_warns_and_keeps_the_other_overrides(monkeypatch):
     assert ray_constants.ENABLE_RAY_CLUSTER and not hasattr(node.Node, "start_api_server")
     with pytest.warns(RuntimeWarning, match="retry limit"):
         ray_internals.reset_failure_count(object())
+
+
+@pytest.mark.filterwarnings("error:this Ray version")
+def test_a_snapshot_is_copied_at_once_and_a_failed_copy_is_ignored(tmp_path):
+    from ray.train._internal.storage import _FilesystemSyncer
+
+    syncer = _FilesystemSyncer(storage_filesystem=LocalFileSystem())
+    snapshot = tmp_path / "snapshot"
+    snapshot.mkdir()
+    (snapshot / "state.json").write_text("{}")
+    with ray_internals.synchronous_snapshots():
+        syncer.sync_up(str(tmp_path / "missing"), str(tmp_path / "copy"))
+        syncer.sync_up(str(snapshot), str(tmp_path / "copy"))
+    assert (tmp_path / "copy/state.json").read_text() == "{}"
 
 
 def test_start_timeout_is_one_line_and_ends_rays_processes(monkeypatch):
