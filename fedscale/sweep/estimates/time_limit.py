@@ -7,6 +7,8 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from fedscale.core.signals import signal_handlers
+
 
 @contextmanager
 def time_limit(seconds: float) -> Iterator[None]:
@@ -18,20 +20,18 @@ def time_limit(seconds: float) -> Iterator[None]:
     def expire(*_: object) -> None:
         raise _Expired
 
-    previous_handler = signal.signal(signal.SIGALRM, expire)
     try:
-        signal.setitimer(signal.ITIMER_REAL, max(seconds, 1e-3))  # 0 would turn the timer off.
-        try:
-            yield
-        finally:
-            signal.setitimer(signal.ITIMER_REAL, 0)
+        with signal_handlers({signal.SIGALRM: expire}):
+            signal.setitimer(signal.ITIMER_REAL, max(seconds, 1e-3))  # 0 would turn the timer off.
+            try:
+                yield
+            finally:
+                signal.setitimer(signal.ITIMER_REAL, 0)
     except _Expired:
         raise TimeoutError(
             f"the measurement for --dry-run took longer than {seconds:.0f} seconds and was "
             "skipped; run the command without --dry-run to start training anyway"
         ) from None
-    finally:
-        signal.signal(signal.SIGALRM, previous_handler)
 
 
 class _Expired(BaseException):
