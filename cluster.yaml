@@ -1,10 +1,9 @@
 # A Ray cluster on AWS: an on-demand head node for the driver, and spot GPU workers for the clients.
 #
-# 1. Preview on your laptop: an estimated 82 GPU-hours.
+# 1. Preview on your laptop: an estimated 75 GPU-hours.
 #      python sweeps/dfrost_eps.py --scale paper data.eval_size=500 --dry-run
 # 2. Start the cluster, and try two runs of one round.
 #      pip install boto3
-#      ray get-auth-token --generate > /dev/null
 #      ray up -y cluster.yaml
 #      ray exec cluster.yaml 'fedscale doctor --gpu'
 #      ray exec cluster.yaml 'cd ~/fedscale && python sweeps/dfrost_eps.py --scale paper data.eval_size=500 merge.epsilon=0.01 rounds=1 --seeds 0 --name trial'
@@ -51,8 +50,8 @@ available_node_types:
         max_workers: 0
         node_config:
             InstanceType: m6i.xlarge
-            # The region's latest Ubuntu 22.04 image with the NVIDIA driver.
-            ImageId: &image resolve:ssm:/aws/service/deeplearning/ami/x86_64/base-oss-nvidia-driver-gpu-ubuntu-22.04/latest/ami-id
+            # The region's latest Ubuntu 26.04 image with the NVIDIA driver and Python 3.14.
+            ImageId: &image resolve:ssm:/aws/service/deeplearning/ami/x86_64/base-oss-nvidia-driver-gpu-ubuntu-26.04/latest/ami-id
             IamInstanceProfile: {Name: fedscale-head}
             BlockDeviceMappings: &disk
                 - DeviceName: /dev/sda1
@@ -72,26 +71,21 @@ available_node_types:
 
 head_node_type: head
 
-# Copy the project folder and Ray's authentication token to every node.
+# Copy the project folder to every node. Ray copies its token itself, unless it is listed here.
 file_mounts:
     "~/fedscale": "."
-    "~/.ray/auth_token": "~/.ray/auth_token"
 # The nodes get data that Git ignores, but not what .dockerignore lists, such as .env and keys.
 rsync_exclude: []
 rsync_filter: [.dockerignore]
 
 setup_commands:
     # Ray runs these commands on a terminal at which nobody types, so none may ask a question.
-    # The image's Python is too old for fedscale, and only installs uv, which downloads a newer one.
     - >-
-        test -x ~/fedscale-venv/bin/python3.14 || python3 -m venv --clear ~/fedscale-uv ||
+        (test -x ~/fedscale-venv/bin/python3.14 && test -x ~/fedscale-venv/bin/pip) ||
+        python3.14 -m venv --clear ~/fedscale-venv ||
         (sudo apt-get -qq update && sudo DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1
-        apt-get -qq -y -o DPkg::Lock::Timeout=300 install python3-venv
-        && python3 -m venv --clear ~/fedscale-uv)
-    - >-
-        test -x ~/fedscale-venv/bin/python3.14 ||
-        (~/fedscale-uv/bin/pip install --quiet --no-input -c ~/fedscale/constraints.txt uv &&
-        ~/fedscale-uv/bin/uv venv --quiet --clear --seed --python 3.14 ~/fedscale-venv)
+        apt-get -qq -y -o DPkg::Lock::Timeout=300 install python3.14-venv
+        && python3.14 -m venv --clear ~/fedscale-venv)
     # Set the environment, authentication and results location for every shell, including `ray exec`.
     - >-
         echo 'source ~/fedscale-venv/bin/activate;
@@ -101,6 +95,8 @@ setup_commands:
     - >-
         echo 'export LD_LIBRARY_PATH=$(echo "$LD_LIBRARY_PATH" | tr : "\n" |
         grep -v ^/usr/local/cuda | paste -sd :)' >> ~/.fedscale.sh
+    # The pip that comes with the system's Python may be years older than the pinned packages.
+    - python -m pip install --quiet --no-input --upgrade pip
     # Add further extras (such as wandb) and packages here, so that every node gets them.
     - cd ~/fedscale && python -m pip install --quiet --no-input -c constraints.txt boto3==1.45.15 -e ".[language,huggingface]"
     - python -c 'import importlib.metadata as m; assert m.version("ray") == "2.61.0", m.version("ray")'

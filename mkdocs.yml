@@ -53,6 +53,7 @@ nav:
           - Benchmarks: reference/benchmarks.md
           - Checkpoints and resuming: reference/resume.md
           - Early stopping and warm starts: reference/phases.md
+          - Weight averaging: reference/weight-averaging.md
           - Clusters: reference/clusters.md
       - Methods:
           - Algorithms and their hooks: reference/algorithms.md
@@ -107,3 +108,5 @@ nav:
       - Tuners and error rates: results/statistics.md
   - Development:
       - Architecture: development/design.md
+      - Recipes: development/recipes.md
+      - Storage formats: development/storage.md

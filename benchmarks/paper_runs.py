@@ -14,6 +14,7 @@ with 1.7 GB against 1.4. A run of `example` needs 1.2 GB.
 
 from __future__ import annotations
 
+import copy
 import sys
 import time
 from collections.abc import Callable
@@ -22,7 +23,6 @@ from pathlib import Path
 import click
 import torch
 import torch.nn.functional as F
-from cnn_cohort import CHANNELS_LAST, Plain
 from named import Fedscale
 from own_methods import compare
 from systems.lockstep import finish, peak_gb, wait_for_turn
@@ -35,7 +35,7 @@ from fedscale.papers.report.experiments import Experiments
 from fedscale.papers.ssdfl import UNCALIBRATED
 
 ONE_THREAD = {"cpus_per_worker": 1, "gpus_per_worker": "0", "workers": 0}
-LOOP_LAYOUTS = {"loop": torch.contiguous_format, "nhwc": CHANNELS_LAST}
+LOOP_LAYOUTS = {"loop": torch.contiguous_format, "nhwc": torch.channels_last}
 ROUNDS = 2
 """The timed rounds of the CNN."""
 
@@ -67,11 +67,11 @@ def loop_rounds(config: RunConfig, layout: torch.memory_format) -> Callable[[], 
     """Return the same for a loop with a module and an optimizer per client. It does not mix."""
     problem = load_problem(config)
     cnn = config.backbone.learner(config, problem, "float32", "cpu")
-    images = cnn.inputs(problem.dataset.train.images[0])
+    images = cnn.ready(cnn.inputs(problem.dataset.train.images[0]))
     labels = torch.tensor(problem.dataset.train.labels)
     clients = []
     for _, mu, momentum in assign_optimizers(config.seed, range(config.data.clients)):
-        model = Plain(cnn, layout).to(memory_format=layout)
+        model = copy.deepcopy(cnn.network.module).requires_grad_().to(memory_format=layout)
         optimizer = torch.optim.SGD(model.parameters(), config.local.lr, momentum)
         anchors = [(weight, weight.detach().clone()) for weight in model.parameters() if mu]
         clients.append((model, optimizer, mu, anchors))

@@ -118,15 +118,19 @@ def save_workload(run: RunConfig, path: Path) -> None:
         ]
         for round in range(1, run.rounds + 1)
     ]
+    # Other scripts import this module under earlier checkouts, which lack the function.
+    from fedscale.models.builtin.convnet import initial_weights
+
+    first = initial_weights(cnn, [0], run.seed, "shared")
     np.savez(
         path,
         run=run.json_text(),
-        images=preprocess_rows(train, np.arange(len(train)), cnn.inputs).numpy(),
+        images=cnn.ready(preprocess_rows(train, np.arange(len(train)), cnn.inputs)).numpy(),
         labels=train.labels,
         order=order,
         lr=run.local.lr,
         batch=run.local.batch_size,
-        **{f"first.{k}": v[0].numpy() for k, v in cnn.initial([0], seed=run.seed).items()},
+        **{f"first.{k}": v[0].numpy() for k, v in first.items()},
     )
 
 

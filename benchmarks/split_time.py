@@ -5,8 +5,8 @@ python benchmarks/split_time.py
 Times are CPU seconds. Drawing covers the search for false features and for related rows, and the
 choice of the test set. Reading is the rest of the first load of a CSV file.
 
-On an AMD EPYC, drawing takes 7 % of the time of reading for independent rows, 12 % for patients,
-27 % for an oversampled table and 5 % for a series.
+On an AMD EPYC, drawing takes 5 % of the time of reading for independent rows, 15 % for patients,
+24 % for an oversampled table, 38 % (1.7 s) with eight suspected groups and 3 % for a series.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ STEPS = ("examine", "find_relations", "choose_test_set")
 
 
 def tables(rows: int) -> Iterator[tuple[str, pa.Table]]:
-    """Yield a table of independent rows, and one for each kind of related rows."""
+    """Yield a table of independent rows, and one for each kind of related or suspected rows."""
     rng = np.random.default_rng(0)
     x = rng.standard_normal((FEATURES, rows), np.float32).round(3)
     features = {f"f{index}": column for index, column in enumerate(x)}
@@ -42,6 +42,10 @@ def tables(rows: int) -> Iterator[tuple[str, pa.Table]]:
     yield "patients", pa.table(features | {"patient_id": patients, "label": labels[patients]})
     yield "oversampled", independent.take(rng.integers(0, rows // 2, rows))
     minutes = np.datetime64("2020-01-01T00:00:00") + 60 * np.arange(rows)
+    visits = np.arange(rows) // 5
+    names = [f"voice_S{row // 5}_{row % 5}" for row in range(rows)]
+    suspects = {"name": names, "animal": visits, "litter": visits // 8, "cage": visits // 50}
+    yield "suspects", pa.table(features | suspects | {"label": labels})
     yield "series", pa.table(features | {"date": minutes, "target": x[0].cumsum().round(3)})
 
 
@@ -70,7 +74,7 @@ def measure(path: str) -> tuple[float, float]:
 @click.command()
 @click.option("--rows", default=1_000_000, help="The number of rows.")
 def main(rows: int) -> None:
-    """Measure four kinds of table."""
+    """Measure five kinds of table."""
     with tempfile.TemporaryDirectory() as folder:
         os.environ["XDG_CACHE_HOME"] = folder
         for name, table in tables(rows):

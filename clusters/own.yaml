@@ -2,7 +2,6 @@
 # (on Debian and Ubuntu also python3.14-venv). Fill in their addresses and SHARED-DISK,
 # then run in the project folder:
 #
-#   ray get-auth-token --generate > /dev/null
 #   ray up -y clusters/own.yaml
 #   ray exec --tmux clusters/own.yaml 'cd ~/fedscale && python sweeps/dfrost_eps.py --scale paper data.eval_size=500 --max-silence 3600'
 #   ray down -y clusters/own.yaml      # only after the sweep has finished
@@ -25,7 +24,6 @@ auth:
 
 file_mounts:
     "~/fedscale": "."
-    "~/.ray/auth_token": "~/.ray/auth_token"
 # The nodes get data that Git ignores, but not what .dockerignore lists, such as .env and keys.
 rsync_exclude: []
 rsync_filter: [.dockerignore]

@@ -114,17 +114,31 @@ start_worker_nodes() {
     step=$!
 }
 
+# Print a free port for the head, and the option that gives Ray's client server another one. Ray
+# starts that server only if it can import grpc. It refuses the option otherwise, and always port 0.
+choose_ports() {
+    python -c '
+import contextlib, socket
+with socket.create_server(("", 0)) as head, socket.create_server(("", 0)) as client:
+    print(head.getsockname()[1], end=" ")
+    with contextlib.suppress(ImportError):
+        import grpc
+        print(f"--ray-client-server-port={client.getsockname()[1]}", end="")
+print()'
+}
+
 # Each node gets three tries, because Ray gives up after 30 seconds, which a busy disk can exceed.
 start_cluster() {
-    local head=127.0.0.1 try
+    local head=127.0.0.1 try port client_server
     if ((${#nodes[@]} > 1)); then
         head=$(hostname -I | awk '{print $1}')
     else
         export RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER=0  # Ray then listens on localhost only.
     fi
-    address=$head:$((20000 + SLURM_JOB_ID % 10000))
     for try in 1 2 3; do
-        start_ray 2000 --head --node-ip-address="$head" --port="${address##*:}" \
+        read -r port client_server < <(choose_ports 2>> "$folder/start.log") || return 1
+        address=$head:$port
+        start_ray 2000 --head --node-ip-address="$head" --port="$port" $client_server \
             --include-dashboard=false &>> "$folder/start.log"
         wait_for_nodes 1 && break
         [[ $terminated ]] || ((try == 3)) || is_running "$ray" && return 1
@@ -232,8 +246,10 @@ export RAY_USAGE_STATS_ENABLED=0 RAY_USAGE_STATS_REPORT_URL=
 export RAY_enable_worker_prestart=0 RAY_prestart_worker_first_driver=0
 # Without this file Ray's head queries cloud metadata services.
 [[ -e ~/ray_bootstrap_config.yaml ]] || touch ~/ray_bootstrap_config.yaml || exit
-ray get-auth-token --generate &> /dev/null ||
+# The other nodes inherit this variable, so they need no shared home folder.
+token=$(ray get-auth-token --generate 2> /dev/null) ||
     fail 1 "Ray's token could not be created; run ray get-auth-token --generate to see why"
+export RAY_AUTH_TOKEN=$token
 mapfile -t nodes < <(scontrol show hostnames "$SLURM_JOB_NODELIST")
 folder=$(make_folder) || exit
 export FEDSCALE_PROGRESS_FILE=$folder/progress

@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     from fedscale.heads.base import Head
     from fedscale.local.augment import Augment
     from fedscale.local.base import Local
+    from fedscale.local.batch_transform import BatchTransform
+    from fedscale.local.loss import Loss
     from fedscale.local.optimizers import Optimizer
     from fedscale.merge.base import Merge
     from fedscale.merge.robust import RobustMerge
@@ -106,6 +108,8 @@ _MODULE_OF = {
     "Prompts": "models.base",
     "crops_and_flips": "models.full.augment",
     "Augment": "local.augment",
+    "BatchTransform": "local.batch_transform",
+    "Loss": "local.loss",
     "Local": "local.base",
     "Optimizer": "local.optimizers",
     "Merge": "merge.base",
@@ -129,6 +133,7 @@ __all__ = [
     "Augment",
     "Axis",
     "Backbone",
+    "BatchTransform",
     "Benchmark",
     "Classification",
     "Client",
@@ -142,6 +147,7 @@ __all__ = [
     "Graph",
     "Head",
     "Local",
+    "Loss",
     "Merge",
     "Metric",
     "NotConnectedError",

@@ -12,6 +12,7 @@ os.environ["OMP_NUM_THREADS"] = "1"
 os.environ["HF_HUB_ETAG_TIMEOUT"] = "300"
 
 import numpy as np
+import pandas as pd
 import pytest
 from hypothesis import settings
 from hypothesis.internal.conjecture import providers
@@ -25,7 +26,7 @@ from fedscale.engine import api
 from fedscale.models.pretrained import registry, weights
 from fedscale.models.pretrained.registry import VisionModelSpec
 from fedscale.sweep.estimates import duration
-from tests.support import shortcuts
+from tests.support import fork_server, shortcuts
 
 pytest_plugins = ["tests.support.folder_times", "tests.support.pairwise", "tests.support.selection"]
 
@@ -33,6 +34,8 @@ MEMORY_PER_PROCESS = 5 * 2**30
 """The bytes for one test process and for a Ray session that it starts."""
 MAX_PROCESSES = 8
 """More do not help, because each process collects all tests, and runs whole files."""
+RESULT_FOLDERS = ("benchmarks", "papers", "project", "released", "report", "store", "sweep")
+"""The folders whose tests spend much of their time on result tables."""
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -59,6 +62,10 @@ def pytest_configure(config):
     seed_hypothesis()
     shortcuts.cache_bundled_images()
     shortcuts.cache_parsed_results()
+    shortcuts.cache_encoded_columns()
+    shortcuts.cache_converted_runs()
+    if sys.platform == "linux" and fork_server.VARIABLE not in os.environ:
+        fork_server.start()  # The processes of pytest -n inherit its address.
 
 
 def seed_hypothesis():
@@ -87,6 +94,16 @@ def seed_global_generators(name):
         torch.default_generator.manual_seed(seed)
 
 
+def choose_string_storage(item):
+    """Let pandas keep strings in NumPy arrays, and not in Arrow's, in the slow tests of results.
+
+    On tables of a few rows, this saves a third of a report's time. The quick tests, which cover
+    every feature, keep pandas' default. So do subprocesses and the tests in other folders.
+    """
+    is_faster = item.get_closest_marker("slow") and item.path.parent.name in RESULT_FOLDERS
+    pd.set_option("mode.string_storage", "python" if is_faster else "auto")
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collectstart(collector):
     seed_global_generators(collector.nodeid)
@@ -94,6 +111,7 @@ def pytest_collectstart(collector):
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item):
+    choose_string_storage(item)
     seed_global_generators(f"{item.nodeid} setup")
 
 
@@ -127,11 +145,19 @@ def without_ray(monkeypatch, request):
     """Run the trials of sweeps in this process, which saves about 20 seconds.
 
     The test's own `monkeypatch` is used, so that all replacements are undone in reverse order.
-    Only the tests of reports and of the manual draw the figures at the end of a sweep.
+    Only the tests of reports and of the manual draw the figures at the end of a sweep. Its table
+    is computed for those, for earlier releases' results, and for tests that capture the output.
+    The marker `final_table` overrides this.
     """
     from tests.support.inline_tune import run_inline
 
-    run_inline(monkeypatch, figures=request.path.parent.name in ("report", "project"))
+    folder = request.path.parent.name
+    figures = folder in ("report", "project")
+    captures_output = not {"capsys", "capfd"}.isdisjoint(request.fixturenames)
+    table = figures or folder == "released" or captures_output
+    if marker := request.node.get_closest_marker("final_table"):
+        table = marker.kwargs.get("computed", True)
+    run_inline(monkeypatch, figures, table)
 
 
 @pytest.fixture

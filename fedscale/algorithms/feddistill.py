@@ -31,6 +31,14 @@ class FedDistill(fs.Algorithm):
     gamma: Annotated[float, Field(ge=0)] = 1.0
     """Weight γ of the cross-entropy with the teacher's prediction."""
 
+    def check(self, run: Any) -> None:
+        """Reject a batch transform, whose targets may be mixtures of classes."""
+        if run.batch_transform:
+            raise ValueError(
+                f"{self.as_setting}: the loss needs each sample's class for its teacher, but a "
+                "batch transform may mix classes; set batch_transform.name=none"
+            )
+
     def search_space(self, run: Any) -> dict[str, object]:
         """Return the range of γ."""
         return {"gamma": "0.01..3:log"}

@@ -31,6 +31,14 @@ class FedEM(fs.Algorithm):
     components: int = Field(3, ge=1, le=1000)
     """Number M of models in the mixture."""
 
+    def check(self, run: Any) -> None:
+        """Reject another loss than the negative log-likelihood."""
+        if run.loss:
+            raise ValueError(
+                f"{self.as_setting}: the E-step needs each sample's log-likelihood, so the loss "
+                "must be the cross-entropy; set loss.name=none"
+            )
+
     def search_space(self, run: Any) -> dict[str, object]:
         """Return the numbers of components to try."""
         return {"components": [2, 3, 4]}

@@ -33,6 +33,14 @@ class FedNTD(fs.Algorithm):
     temperature: float = Field(1.0, gt=0, allow_inf_nan=False)
     """Softmax temperature of the distillation."""
 
+    def check(self, run: Any) -> None:
+        """Reject a batch transform, whose targets may be mixtures of classes."""
+        if run.batch_transform:
+            raise ValueError(
+                f"{self.as_setting}: the loss leaves out each sample's true class, but a batch "
+                "transform may mix classes; set batch_transform.name=none"
+            )
+
     def search_space(self, run: object) -> dict[str, object]:
         """Search the loss weight and the temperature."""
         return {"beta": "0.1..10:log", "temperature": "1..4:log"}

@@ -36,6 +36,14 @@ class FedProto(fs.Algorithm):
     lam: Annotated[float, Field(ge=0)] = 1.0
     """Weight λ of the distance between features and prototypes."""
 
+    def check(self, run: Any) -> None:
+        """Reject a batch transform, whose targets may be mixtures of classes."""
+        if run.batch_transform:
+            raise ValueError(
+                f"{self.as_setting}: the loss needs each sample's class for its prototype, but a "
+                "batch transform may mix classes; set batch_transform.name=none"
+            )
+
     def search_space(self, run: Any) -> dict[str, object]:
         """Return the range of λ."""
         return {"lam": "0.01..10:log"}

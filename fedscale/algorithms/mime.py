@@ -1,7 +1,8 @@
 """Mime: local steps mimic a centralized optimizer, whose state only the server updates."""
 
 import copy
-from typing import Any
+from collections.abc import Sized
+from typing import Any, cast
 
 import torch
 from pydantic import Field
@@ -90,7 +91,8 @@ class Mime(fs.Algorithm):
         if client.exchange == 1:
             full_gradient = {name: torch.zeros_like(w) for name, w in start.items()}
             loader = client.loader()  # It may leave out the last batch.
-            num_samples = min(client.num_samples, len(loader) * loader.batch_size)
+            epoch_length = len(cast(Sized, loader.sampler))
+            num_samples = min(epoch_length, len(loader) * loader.batch_size)
             for inputs, targets in loader:
                 for name, grad in self.gradient(client, start, inputs, targets).items():
                     full_gradient[name].add_(grad, alpha=len(targets) / num_samples)

@@ -15,7 +15,8 @@ from fedscale.core.containers.mappings import select_prefix
 from fedscale.data.base import Data, Dirichlet
 from fedscale.data.builtin import sources
 from fedscale.data.show import PartitionSummary
-from fedscale.models.base import CNN, Backbone
+from fedscale.models.base import Backbone
+from fedscale.models.builtin.cnn import CNN
 from fedscale.models.errors import WeightsUnavailableError
 
 

@@ -13,6 +13,7 @@ from rich.text import Text
 
 import fedscale
 from fedscale.cluster import gpu_software, sessions
+from fedscale.config import ConfigError
 from fedscale.config.methods import METHODS
 from fedscale.core import machine
 from fedscale.core.install import pip_command
@@ -46,6 +47,14 @@ def _describe_compiler() -> str:
     )
 
 
+def _describe_cluster() -> str:
+    try:
+        address = sessions.resolve("auto")
+    except ConfigError as error:
+        return str(error)
+    return "none running; sweeps start a local one" if address == "local" else address
+
+
 def overview() -> Table:
     """Return the table that `fedscale doctor` prints about this machine.
 
@@ -71,8 +80,7 @@ def overview() -> Table:
             table.add_row(name, metadata.version(name))
         except metadata.PackageNotFoundError:
             table.add_row(name, f"missing: {pip_command('install', name)}")
-    address = sessions.running_cluster()
-    table.add_row("Ray cluster", address or "none running; sweeps start a local one")
+    table.add_row("Ray cluster", Text(_describe_cluster()))
     for name in catalogue.CATALOGUE:
         # `text` is the remedy if the dataset is missing.
         is_available, text = catalogue.available(name)

@@ -104,7 +104,9 @@ def run_(
             "--public-statistics: this option concerns only the model file; add --save-model, or "
             "remove it"
         )
-    config = _parse_config(method, scale, overrides, benchmark)
+    # A repeating command may state a setting that its run ignores. The run ID checks the others.
+    ignored: list[str] | None = [] if run_id else None
+    config = _parse_config(method, scale, overrides, benchmark, ignored)
     if run_id not in (None, config.run_id):
         raise ConfigError(
             f"--run-id {run_id}: this command would train {config.run_id}, because a setting, the "
@@ -154,14 +156,18 @@ def run_(
 
 
 def _parse_config(
-    method: str, scale: str, words: Sequence[str], benchmark: str | None = None
+    method: str,
+    scale: str,
+    words: Sequence[str],
+    benchmark: str | None = None,
+    ignored: list[str] | None = None,
 ) -> RunConfig:
     """Build a run configuration from the `key=value` command-line arguments in `words`.
 
     If a key has several values, the error message shows the equivalent `fedscale sweep` command.
     """
     try:
-        return preset(method, scale, parse_overrides(words), benchmark=benchmark)
+        return preset(method, scale, parse_overrides(words), ignored, benchmark=benchmark)
     except ConfigError as error:
         if sweep_command := suggest_sweep_command(method, scale, words, benchmark=benchmark):
             raise ConfigError(

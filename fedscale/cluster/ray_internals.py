@@ -21,6 +21,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from fedscale.config import ConfigError
+
 _REGISTRATION_S = 5.0
 """How long to poll for a new local node before leaving the wait to Ray."""
 _REDUNDANT_MESSAGES = (
@@ -196,14 +198,25 @@ def memory_kills_as_deaths() -> Iterator[None]:
 
 
 def reload_authentication() -> bool:
-    """Make Ray reread its authentication mode and token; return whether it found a token."""
+    """Make Ray reread its authentication mode and token; return whether it found a token.
+
+    Raises:
+        ConfigError: RAY_AUTH_TOKEN_PATH names no readable token.
+    """
     with _fallback("a second session in this process may fail to authenticate"):
         from ray._raylet import AuthenticationTokenLoader, Config  # type: ignore[attr-defined]
+        from ray.exceptions import AuthenticationError
 
         loader = AuthenticationTokenLoader.instance()
         Config.initialize("")
         loader.reset_cache()
-        has_token = bool(loader.has_token(ignore_auth_mode=True))
+        try:
+            has_token = bool(loader.has_token(ignore_auth_mode=True))
+        except AuthenticationError:
+            raise ConfigError(
+                f"RAY_AUTH_TOKEN_PATH={os.environ.get('RAY_AUTH_TOKEN_PATH')}: this file is "
+                "missing, unreadable or empty; put the token there, or unset the variable"
+            ) from None
         loader.reset_cache()  # the query above caches the token
         return has_token
     # This line is reached only if `_fallback` has caught an error.
@@ -412,3 +425,13 @@ def delete_value(key: str) -> None:
         from ray.experimental.internal_kv import _internal_kv_del
 
         _internal_kv_del(key)
+
+
+def has_own_raylet_died() -> bool:
+    """Return whether this process has started a raylet, which has since ended."""
+    with _fallback("the end of the local Ray node is noticed late"):
+        from ray._private import worker
+
+        node: Any = worker._global_node
+        return node is not None and any(kind == "raylet" for kind, _ in node.dead_processes())
+    return False

@@ -18,6 +18,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
+from enum import Enum, auto
 from pathlib import Path
 from typing import Any
 
@@ -44,40 +45,67 @@ RAY_ENVIRONMENT = {
 }
 
 
-def reachable(address: str) -> bool:
-    """Return whether a gRPC server, such as Ray's, answers at host:port.
+class _Reply(Enum):
+    """What happens when this machine connects to an address."""
 
-    An open port is not enough: another program may have taken the port of a dead cluster, and Ray
-    waits minutes for a silent server.
-    """
+    GRPC = auto()
+    """A gRPC server answers, such as Ray's."""
+    OTHER = auto()
+    """The port is closed, or belongs to another kind of program."""
+    SILENCE = auto()
+    """The host cannot be reached, or is too busy to answer."""
+
+
+def _probe_port(address: str) -> _Reply:
+    """Return what answers at host:port. Ray itself waits minutes for anything but its server."""
     host, _, port = address.rpartition(":")
     settings_frame = bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])  # an empty HTTP/2 SETTINGS frame
     try:
         with socket.create_connection((host.strip("[]"), int(port)), timeout=2) as connection:
             if os.environ.get("RAY_USE_TLS") == "1":
-                return True  # An encrypted server would not answer the plain-text probe below.
+                return _Reply.GRPC  # An encrypted server would not answer the plain text below.
             # An HTTP/2 client opens with this fixed preface, followed by a SETTINGS frame.
             connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + settings_frame)
             reply = b""
             while len(reply) < 4 and (more := connection.recv(len(settings_frame))):
                 reply += more
-            # The fourth byte of a frame is its type. An HTTP/2 server answers with SETTINGS too.
-            return reply[3:4] == settings_frame[3:4]
-    except OSError, ValueError, OverflowError:
-        return False
+    except ConnectionError, ValueError, OverflowError:
+        return _Reply.OTHER
+    except OSError:
+        return _Reply.SILENCE
+    # The fourth byte of a frame is its type. An HTTP/2 server answers with SETTINGS too.
+    return _Reply.GRPC if reply[3:4] == settings_frame[3:4] else _Reply.OTHER
 
 
-def running_cluster() -> str:
-    """Return the address of a usable cluster that this machine belongs to, or ""."""
-    address = os.environ.get("RAY_ADDRESS", "")
-    if address in ("", "auto"):
-        root = os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp"
-        try:  # `ray start` writes the address of its cluster to this file.
-            address = (Path(root) / "ray" / "ray_current_cluster").read_text().strip()
-        except OSError, ValueError:  # no cluster, or another user's
-            return ""
-    problem = _diagnose(address)
-    return "" if problem else address
+def _own_cluster() -> str:
+    """Return the address of the cluster that was started on this machine, or "" if it has ended.
+
+    Raises:
+        ConfigError: The cluster cannot be joined.
+    """
+    root = os.environ.get("RAY_TMPDIR") or os.environ.get("TMPDIR") or "/tmp"
+    address_file = Path(root, "ray", "ray_current_cluster")  # `ray start` writes it.
+    try:
+        address = address_file.read_text().strip()
+    except OSError, ValueError:  # no cluster, or another user's
+        return ""
+    reply = _probe_port(address)
+    # A killed Ray leaves its address behind. On a head node, its workers may still cost money.
+    if reply is _Reply.OTHER and not _is_head_node():
+        return ""
+    restart = f"restart it, or delete {address_file} if it has ended"
+    if problem := _diagnose(address, reply, restart):
+        raise ConfigError(
+            f"cannot join this machine's Ray cluster at {address}: {problem}; to train on this "
+            "machine alone, pass --address=local"
+        )
+    return address
+
+
+def _is_head_node() -> bool:
+    """Return whether `ray up` has left a cluster's configuration on this machine."""
+    bootstrap_file = Path.home() / "ray_bootstrap_config.yaml"
+    return bootstrap_file.is_file() and bootstrap_file.stat().st_size > 0
 
 
 def resolve(address: str) -> str:
@@ -93,7 +121,7 @@ def resolve(address: str) -> str:
     from_environment = os.environ.get("RAY_ADDRESS") or "auto"
     if from_environment != "auto":
         return _checked_address(from_environment, key="RAY_ADDRESS")
-    return running_cluster() or "local"
+    return _own_cluster() or "local"
 
 
 def _checked_address(requested: str, key: str) -> str:
@@ -110,7 +138,8 @@ def _checked_address(requested: str, key: str) -> str:
         raise ConfigError(
             f"{key}={requested}: this is not a Ray address; use auto, local or host:port"
         )
-    if cause_and_remedy := _diagnose(requested):
+    remedy = f"run the command on the cluster's head node: {head_node_command()}"
+    if cause_and_remedy := _diagnose(requested, _probe_port(requested), remedy):
         raise ConfigError(f"{key}={requested}: {cause_and_remedy}")
     return requested
 
@@ -135,10 +164,9 @@ def resolve_for_run(config: RunConfig, address: str) -> str:
     return "local"
 
 
-def _diagnose(address: str) -> str:
+def _diagnose(address: str, reply: _Reply, remedy: str) -> str:
     """Return why this machine cannot use the cluster at host:port, or "" if it can."""
-    remedy = f"run the command on the cluster's head node: {head_node_command()}"
-    if not reachable(address):
+    if reply is not _Reply.GRPC:
         return f"no cluster answers there; {remedy}"
     import_ray()
     logging.getLogger("ray").setLevel(logging.ERROR)

@@ -42,7 +42,7 @@ from fedscale.heads.base import Trained
 from fedscale.local.base import Train
 from fedscale.local.optimizers import SGD
 from fedscale.merge.mean import Mean
-from fedscale.models.base import CNN
+from fedscale.models.builtin.cnn import CNN
 from fedscale.regimes.server import Server
 
 _FEDAVG_COMPONENTS: dict[str, Part] = {

@@ -199,7 +199,7 @@ def _documented_classes(slot: str) -> dict[str, type[Part]]:
     if slot in ("algorithm", "transform"):
         # The base class stands in for any subclass that the user loads from a file.
         classes |= {"FILE.py:CLASS": BASES[slot]}
-    if slot == "augment":
+    if slot in ("augment", "batch_transform", "loss"):
         classes |= {"FILE.py:NAME": BASES[slot]}
     if slot == "backbone":
         # At the top of the file, these imports would slow down the start of every command.

@@ -44,7 +44,8 @@ from fedscale.merge.ntk import NTK
 from fedscale.merge.ot import OT
 from fedscale.merge.pfpt import PFPT
 from fedscale.merge.server_optimizers.fedopt import ServerAdagrad, ServerAdam, ServerSGD, ServerYogi
-from fedscale.models.base import CNN, ClipB16, Pool, Prompts, Skills, VitB32
+from fedscale.models.base import ClipB16, Pool, Prompts, Skills, VitB32
+from fedscale.models.builtin.cnn import CNN
 from fedscale.models.builtin.mlp import MLP
 from fedscale.models.prompted.batch_pool import BatchPool
 from fedscale.models.prompted.text import Aligned, Text

@@ -7,23 +7,16 @@ stored ones, so runs, checkpoints and searches are found as usual.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cached_property
 
-from fedscale.config import source_files
-from fedscale.config.recording import defaults
 from fedscale.core.part import Part
-from fedscale.identity.literal_code import LiteralCode
 from fedscale.identity.portable_hash import THIS_PYTHON, foreign_hashes, portable_hash
-from fedscale.identity.snapshot import take_snapshot
 from fedscale.identity.translation import translate_hashes
 from fedscale.store.current import split_folder
-from fedscale.store.history.commands import COMMANDS
-from fedscale.store.history.versions import USES, Use, in_other_sweeps, of_runs
+from fedscale.store.history.versions import USES, Use, in_other_sweeps
 from fedscale.store.io import files
-from fedscale.store.parquet import reading
 
 
 @contextmanager
@@ -58,9 +51,9 @@ class _StoredHashes:
                 self._is_readable = False
         return self.translations.get(code, code)
 
-    def _sweeps(self) -> Iterator[tuple[files.Place, list[Use]]]:
-        yield self._folder, self._own_uses
-        yield from self._other_uses.items()
+    def _uses_by_sweep(self) -> Iterator[list[Use]]:
+        yield self._own_uses
+        yield from self._other_uses.values()
 
     @cached_property
     def _own_uses(self) -> list[Use]:
@@ -68,13 +61,11 @@ class _StoredHashes:
 
     @cached_property
     def _other_uses(self) -> dict[str, list[Use]]:
-        root, name = split_folder(self._folder)
-        others = in_other_sweeps(root, name)
-        return {files.join(root, other): uses for other, uses in others.items()}
+        return in_other_sweeps(*split_folder(self._folder))
 
     def _find(self, component: type[Part], code: str) -> str:
         portable = None
-        for folder, uses in self._sweeps():
+        for uses in self._uses_by_sweep():
             if any(use.version.code == code for use in uses):
                 return code
             in_slot = [use for use in uses if use.version.slot == component.slot]
@@ -86,55 +77,7 @@ class _StoredHashes:
                 for use in foreign
                 if portable and use.portable_code == portable
             }
-            found = found or _with_equal_files(component, folder, in_slot)
             if found:
                 foreign_hashes.update(found)
                 return min(found)
         return code
-
-
-def _with_equal_files(
-    component: type[Part], folder: files.Place, uses: list[Use]
-) -> dict[str, str]:
-    """Return {hash: Python} if a use without a portable hash has had the same code."""
-    named = [use for use in uses if use.version.class_name == component.__name__]
-    if all(use.python for use in named):
-        return {}
-    snapshot = take_snapshot(component)
-    digests = source_files.digests(snapshot)
-    same_files = [use for use in named if use.file_digests == digests]
-    codes = {use.version.code for use in same_files}
-    # Several hashes for the same files show that a program has changed some value.
-    if len(codes) != 1 or not digests or snapshot.edited:
-        return {}
-    use = same_files[0]
-    if use.is_object or use.definition != snapshot.definition:
-        return {}
-    if use.defaults != defaults(component):
-        return {}
-    literal = LiteralCode(component, snapshot.files.values())
-    if not literal.is_determined() or not _ran_unchanged(use, folder, bool(literal.constants)):
-        return {}
-    python = _python_of_runs(use, folder)
-    return {use.version.code: python} if python not in ("", THIS_PYTHON) else {}
-
-
-def _ran_unchanged(use: Use, folder: files.Place, has_constants: bool) -> bool:
-    """Return whether some command ran a version as its files define it."""
-    for command in COMMANDS.read(folder):
-        source = command.sources.get(use.version.code)
-        # Unlike the command line, a script or notebook may have assigned to a module's constant.
-        may_be_changed = has_constants and not command.line.startswith("fedscale ")
-        if source and not source.edited and not may_be_changed:
-            return True
-    return False
-
-
-def _python_of_runs(use: Use, folder: files.Place) -> str:
-    """Return the version of Python that has trained a version's runs, or "" if there are none."""
-    if not reading.is_sweep(folder):
-        return ""
-    runs = reading.load(folder, "runs")
-    runs = runs[[use.version in versions for versions in of_runs(runs)]]
-    versions = (json.loads(text).get("python", "") for text in runs["versions"].dropna())
-    return next(versions, "").rpartition(".")[0]

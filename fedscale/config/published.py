@@ -30,7 +30,7 @@ def _published(method: str) -> dict[str, tuple[str, ...]]:
     """Return the values that each of the `RULES` may have in a built-in method."""
     if method not in METHODS:
         return {}
-    is_algorithm = type(METHODS[method]) is not Method
+    is_algorithm = has_own_algorithm(method)
     # An algorithm has the components of FedAvg or D-PSGD. Its own file would import PyTorch.
     parts = METHODS["fedavg" if is_algorithm else method].parts
     defaults = {"algorithm": method if is_algorithm else NONE, "local": "train", "server": NONE}
@@ -43,6 +43,11 @@ def _published(method: str) -> dict[str, tuple[str, ...]]:
         if method.startswith(prefix):
             published["optimizer.name"] = optimizers
     return published
+
+
+def has_own_algorithm(method: str) -> bool:
+    """Return whether `algorithm.name` replaces a built-in method's code instead of adding to it."""
+    return type(METHODS[method]) is not Method
 
 
 def replaced_rules(method: str, settings: Mapping[str, object]) -> dict[str, str]:

@@ -43,6 +43,7 @@ def recording(
     experiment: str = "",
     *,
     is_grid: bool = False,
+    request: commands.SweepRequest | None = None,
 ) -> Iterator[None]:
     """Record the command whose runs the `with` block trains, and make its versions the latest.
 
@@ -52,6 +53,7 @@ def recording(
         run_ids: Returns the runs that are known so far. It is called before and after the block.
         experiment: A hash of the sweep's definition.
         is_grid: Whether the command is a sweep without a search or tuning.
+        request: What a sweep's command has asked for.
     """
     time = datetime.now(UTC).isoformat(timespec="microseconds")
     configs = list(configs)
@@ -95,6 +97,7 @@ def recording(
         has_ended=False,
         experiment=experiment,
         is_grid=is_grid,
+        request=request,
     )
     name = f"{re.sub('[^0-9T]', '', time.partition('+')[0])}-{uuid.uuid4().hex[:8]}"
     COMMANDS.write(folder, name, command)

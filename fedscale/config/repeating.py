@@ -22,8 +22,26 @@ from fedscale.data.custom.metadata import ARRAYS_PREFIX
 from fedscale.store.history.versions import is_code_hash
 
 Settings = Mapping[str, Any]
-_CHOSEN_BY_DATA = ("data.partition", "data.train_size", "data.test_size", "regime.participation")
-"""Another dataset can change the defaults of these, so the preset's values must then be stated."""
+_FOLLOWERS = {
+    "data.name": (
+        "data.partition",
+        "data.train_size",
+        "data.test_size",
+        "regime.participation",
+        "graph.degree",
+        "task.name",
+    ),
+    "data.partition": ("regime.participation", "graph.degree"),
+    "data.folds": ("task.pooled_variance",),
+    "backbone.name": ("local.drop_tiny_batch", "prompts.start"),
+    "head.name": ("prompts.start",),
+    "merge.name": ("merge.tau",),
+    "regime.name": ("merge.tau",),
+    "early_stopping.name": ("early_stopping.tie_break",),
+    "privacy.name": ("privacy.calibration",),
+}
+"""The settings whose defaults can follow another one. If that has changed, they must be stated."""
+_SIZES = ("data.train_size", "data.test_size")
 
 
 class CustomComponent(NamedTuple):
@@ -61,8 +79,12 @@ def command(
     if not all(references.values()) or settings["data.name"].startswith(ARRAYS_PREFIX):
         return ""
     keys = {*changed}
-    if "data.name" in changed:
-        keys.update(key for key in _CHOSEN_BY_DATA if settings.get(key))
+    for leader in _FOLLOWERS.keys() & changed.keys():
+        keys.update(key for key in _FOLLOWERS[leader] if key in settings)
+    if "data.name" in changed:  # Another dataset is used whole by default.
+        keys.difference_update(key for key in _SIZES if not settings.get(key))
+    if settings.get("privacy.noise") == settings.get("privacy.epsilon") == 0:
+        keys.add("privacy.noise")  # A run without noise must say so.
     # The name "none" removes an optional component that the preset has.
     overrides = {key: settings.get(key, "none") for key in sorted(keys)} | references
     method = settings["method"]

@@ -25,10 +25,13 @@ from fedscale.algorithms.runtime.base import Algorithm
 from fedscale.algorithms.runtime.shared_members import shared_members
 from fedscale.benchmarks.definition.base import NAME as SCALE_NAME
 from fedscale.config.benchmark_changes import overridden_keys
+from fedscale.config.counted_operations import with_operation_correction
 from fedscale.config.early_stopping import EarlyStopping
 from fedscale.config.exits import exit_as_error
+from fedscale.config.group_rates import with_group_correction
 from fedscale.config.kept_classifier import with_classifier_corrections
 from fedscale.config.known_keys import known_keys
+from fedscale.config.loader_transform import with_loader_transform
 from fedscale.config.named_data import (
     check_default_task,
     metric_for_labels,
@@ -65,6 +68,7 @@ from fedscale.config.slots import (
 )
 from fedscale.config.stated import record_preset_settings
 from fedscale.config.warm_start import WarmStart
+from fedscale.config.weight_averaging import WeightAveraging
 from fedscale.core import hashed_clustering, seeds
 from fedscale.core.containers.mappings import without
 from fedscale.core.credentials import is_placeholder
@@ -77,6 +81,8 @@ from fedscale.heads.base import Head
 from fedscale.identity.portable import PortableModel
 from fedscale.local.augment import Augment
 from fedscale.local.base import Local
+from fedscale.local.batch_transform import BatchTransform
+from fedscale.local.loss import Loss
 from fedscale.local.optimizers import Optimizer
 from fedscale.local.schedulers import Scheduler
 from fedscale.merge.base import Merge
@@ -158,6 +164,8 @@ class RunConfig(PortableModel):
     optimizer: SkipValidation[Optimizer]
     scheduler: SkipValidation[Scheduler | None] = None
     augment: SkipValidation[Augment | None] = None
+    batch_transform: SkipValidation[BatchTransform | None] = None
+    loss: SkipValidation[Loss | None] = None
     merge: SkipValidation[Merge]
     server: SkipValidation[ServerOptimizer | None] = None
     graph: SkipValidation[Graph]
@@ -171,6 +179,7 @@ class RunConfig(PortableModel):
     compression: SkipValidation[Compression | None] = None
     early_stopping: SkipValidation[EarlyStopping | None] = None
     warm_start: SkipValidation[WarmStart | None] = None
+    weight_averaging: SkipValidation[WeightAveraging | None] = None
     workers: Annotated[int, Field(ge=0, le=100_000)] = 0
     """Number of Ray worker processes per run. 0 runs in the current process, without Ray."""
     clients_per_worker: Annotated[str, Field(pattern=r"^(auto|[1-9][0-9]{0,8})$")] = "auto"
@@ -471,9 +480,10 @@ def _compatible_components(fields: Mapping[str, Any]) -> dict[str, Any]:
     graph = parts["graph"]._for_data(data)
     parts |= {"task": task, "data": data, "prompts": prompts, "graph": graph}
     parts = with_run_defaults(with_scheduler(parts))
+    parts = with_group_correction(parts)
     parts["merge"] = labelled_merge(parts)
     parts["metric"] = metric_for_labels(parts["metric"], task, data)
-    return with_classifier_corrections(parts)
+    return with_classifier_corrections(with_operation_correction(parts))
 
 
 def _check_case_and_rounds(run: RunConfig) -> None:
@@ -557,6 +567,12 @@ def build(
     Raises:
         ConfigError: names the key, its value and the remedy.
     """
+    return _build(with_loader_transform(values, typed), typed, spare)
+
+
+def _build(
+    values: Mapping[str, Any], typed: Mapping[str, Any], spare: list[str] | None
+) -> RunConfig:
     # What happens to an override that does not apply to the run depends on `spare`, which the
     # helpers below call `inapplicable_keys`:
     #
@@ -584,7 +600,7 @@ def build(
     # This call gets a throwaway list, because `spare` already has the keys that it would append.
     spare += ignored
     effective_overrides = without(overrides, *ignored)
-    return build(switched_values, effective_overrides, [])
+    return _build(switched_values, effective_overrides, [])
 
 
 @exit_as_error(ConfigError)

@@ -21,6 +21,8 @@ def keys_outside_run_id(run: RunSettings, settings: Mapping[str, Leaf]) -> list[
     omitted.append("privacy.randomness")  # Its only effect is on `privacy.sha256`.
     if run.data.read_options.exact_labels:  # The data's hash already tells if classes are merged.
         omitted.append("data.exact_labels")
+    if run.data._merges_labels:
+        omitted.append("data.merge_labels")
     # An added setting is omitted at its neutral value, so that adding it changes no ID. For
     # example, a run with `fast_paths=True` is hashed without that key.
     for key, neutral_value in NEUTRAL_VALUES.items():

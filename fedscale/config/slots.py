@@ -27,6 +27,7 @@ from fedscale.config.settings import (
 )
 from fedscale.config.user_errors import wrap_component_error
 from fedscale.config.warm_start import WarmStart
+from fedscale.config.weight_averaging import EMA, WeightAveraging
 from fedscale.core.credentials import public_value
 from fedscale.core.introspection.classes import is_builtin_class
 from fedscale.core.keys import OPTIONAL_SLOTS
@@ -37,6 +38,8 @@ from fedscale.heads.base import Head, Trained
 from fedscale.local import hetlora, torch_optimizers  # noqa: F401  (to register them)
 from fedscale.local.augment import Augment
 from fedscale.local.base import Local, Train
+from fedscale.local.batch_transform import BatchTransform
+from fedscale.local.loss import Loss
 from fedscale.local.optimizers import Adam, Optimizer
 from fedscale.local.schedulers import Scheduler
 from fedscale.merge import (
@@ -49,7 +52,7 @@ from fedscale.merge.server_optimizers.base import ServerOptimizer
 from fedscale.merge.server_optimizers.fedopt import ServerSGD
 from fedscale.models import resolve  # noqa: F401  (registers timm:, hf: and custom models)
 from fedscale.models.base import Backbone, Prompts, VitB32
-from fedscale.models.builtin import lstm, standard  # noqa: F401  (to register them)
+from fedscale.models.builtin import cnn, lstm, standard  # noqa: F401  (to register them)
 from fedscale.models.lora import LoRA
 from fedscale.regimes.base import Regime
 from fedscale.regimes.gossip import Gossip
@@ -78,6 +81,8 @@ DEFAULTS: dict[str, Part] = {
     "optimizer": Adam(),
     "scheduler": Scheduler(),
     "augment": Augment(),
+    "batch_transform": BatchTransform(),
+    "loss": Loss(),
     "merge": OT(),
     "server": ServerSGD(),
     "graph": Regular(),
@@ -91,6 +96,7 @@ DEFAULTS: dict[str, Part] = {
     "compression": TopK(),
     "early_stopping": EarlyStopping(),
     "warm_start": WarmStart(),
+    "weight_averaging": EMA(),
 }
 """The default component of each slot. Together they form D-FROST at paper scale.
 
@@ -110,6 +116,8 @@ BASES: dict[str, type[Part]] = {
         Optimizer,
         Scheduler,
         Augment,
+        BatchTransform,
+        Loss,
         Merge,
         ServerOptimizer,
         Graph,
@@ -123,6 +131,7 @@ BASES: dict[str, type[Part]] = {
         Compression,
         EarlyStopping,
         WarmStart,
+        WeightAveraging,
     )
 }
 """The base class of each slot's components."""
@@ -355,7 +364,8 @@ def _reserved_columns(settings: Iterable[str]) -> set[str]:
     # `SCHEMAS` has the built-in columns of each result table.
     built_in = {*settings, *(name for schema in SCHEMAS.values() for name in schema.names)}
     # An optional slot, such as "privacy", has only dotted columns, so its own name stays free.
-    return built_in - {*OPTIONAL_SLOTS, RATE}
+    free = {*OPTIONAL_SLOTS, RATE} - {"loss"}  # The training loss has a column of that name.
+    return built_in - free
 
 
 def _inherited_columns(part: Part) -> set[str]:

@@ -84,6 +84,8 @@ LATER: dict[str, Any] = {
     "data.mask_classes": "",
     "data.mask_ignore": "",
     "data.masks": False,
+    "data.merge_labels": False,
+    "data.order_by": "",
     "data.permute_labels": False,
     "data.public": "",
     "data.public_sha256": "",
@@ -103,6 +105,7 @@ LATER: dict[str, Any] = {
     "local.drop_tiny_batch": False,
     "local.lr_schedule": "constant",
     "local.lr_step_factor": 0.1,
+    "scheduler.steps_per_round": 1,
     "local.lr_step_rounds": 10,
     "local.random_crop": 0,
     "local.random_flip": False,
@@ -164,9 +167,15 @@ OPTIONAL_SLOTS = (
     "transform",
     "early_stopping",
     "warm_start",
+    "weight_averaging",
     "augment",
+    "batch_transform",
+    "loss",
 )
 """Slots that stay empty unless a method or the user fills them."""
+
+TRAINING_SLOTS = ("local", "optimizer", "augment", "batch_transform", "loss")
+"""The slots that a run without local training does not use."""
 
 SOMETIMES_EMPTY_SLOTS = (
     "optimizer",

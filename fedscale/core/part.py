@@ -98,6 +98,8 @@ class RunSettings(Protocol):
     optimizer: types.Optimizer | Any
     scheduler: types.Component | Any | None
     augment: types.Component | Any | None
+    batch_transform: types.Component | Any | None
+    loss: types.Component | Any | None
     merge: types.Merge | Any
     graph: types.Graph | Any
     regime: types.Regime | Any
@@ -109,6 +111,11 @@ class RunSettings(Protocol):
     privacy: types.Privacy | Any | None
     attack: types.Attack | Any | None
     compression: types.Compression | Any | None
+
+    @property
+    def parts(self) -> tuple[Part, ...]:
+        """All components that the run uses."""
+        ...
 
     @property
     def trains(self) -> bool:
@@ -476,7 +483,17 @@ class Part(BaseModel):
 
         The label is part of the run ID, so that results from before the fix are not reused.
         """
-        return ""
+        label: str = vars(self).get("_correction", "")
+        return label
+
+    def _with_correction(self, label: str) -> Self:
+        """Return this component with a `correction` that depends on the rest of the run."""
+        if label == vars(self).get("_correction", ""):
+            return self
+        labelled = self.model_copy()
+        # A private attribute of pydantic would enter the hashes of all custom components.
+        vars(labelled)["_correction"] = label
+        return labelled
 
     @classmethod
     def class_for(cls, found: Any) -> type[Part] | None:

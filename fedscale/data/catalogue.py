@@ -23,19 +23,18 @@ from fedscale.data.builtin.formats import RawSplit
 from fedscale.data.builtin.layouts import SOURCES
 from fedscale.data.builtin.sources import DataUnavailableError
 from fedscale.data.custom.images import float_images
-from fedscale.data.custom.lazy_samples import LazySamples, map_samples
+from fedscale.data.custom.lazy_samples import LazySamples, map_samples, range_samples
 from fedscale.data.custom.mapped import stored_channels
 from fedscale.data.custom.values import UINT8_RANGE, PixelRange, resize_to_square
 from fedscale.data.partition.partitioning import Partition, balanced_subset
 from fedscale.data.partition.relations import Relations
+from fedscale.data.sampling import Sampling
 from fedscale.data.scaling import FeatureStatistics, Scale
 
 __all__ = ["CATALOGUE", "DataUnavailableError", "Dataset", "Domain", "Split", "available", "load"]
 
 log = logging.getLogger(__name__)
 
-_RANGE_SAMPLES = 512
-"""The number of lazily read images whose extreme values are taken to be black and white."""
 _CHUNK_BYTES = 1 << 21
 """Approximate size of the images that are processed at a time."""
 _SIZE_SETTINGS = {True: "train_size", False: "test_size"}
@@ -104,6 +103,7 @@ class Split:
             whole, but simulated partitions do not.
         _is_series: whether `_related` numbers the dates of a series.
         _identities: int64 (N, K), the values that `_overlap` compares; None if none repeats.
+        _sampling: how training draws the samples, or None without a random sampler.
     """
 
     images: tuple[NDArray[np.uint8], ...]
@@ -118,6 +118,7 @@ class Split:
     _related: NDArray[np.int64] | None = field(default=None, kw_only=True)
     _is_series: bool = field(default=False, kw_only=True)
     _identities: NDArray[np.int64] | None = field(default=None, kw_only=True)
+    _sampling: Sampling | None = field(default=None, kw_only=True)
 
     def __len__(self) -> int:
         """Return the number of samples."""
@@ -136,7 +137,12 @@ class Split:
             _groups=None if self._groups is None else self._groups[chosen],
             _related=None if self._related is None else self._related[chosen],
             _identities=None if self._identities is None else self._identities[chosen],
+            _sampling=self._sampling_of(chosen),
         )
+
+    def _sampling_of(self, indices: NDArray[np.int64]) -> Sampling | None:
+        """Return how training draws from the samples at `indices`, or None if it shuffles them."""
+        return None if self._sampling is None else self._sampling[indices]
 
     def _holding(self, samples: NDArray[Any]) -> Split:
         """Return this split of one domain with other `samples`, which are in its order."""
@@ -221,10 +227,6 @@ def _has_equal_channels(images: NDArray[np.uint8]) -> bool:
 def _in_chunks(images: NDArray[np.uint8]) -> list[NDArray[np.uint8]]:
     images_per_chunk = max(1, _CHUNK_BYTES // max(1, images[:1].nbytes))
     return np.split(images, range(images_per_chunk, len(images), images_per_chunk))
-
-
-def _range_samples(images: Any) -> Any:
-    return images[images.spread_rows(_RANGE_SAMPLES)] if isinstance(images, LazySamples) else images
 
 
 def _take(samples: NDArray[Any], rows: NDArray[np.integer[Any]]) -> NDArray[Any]:
@@ -373,7 +375,7 @@ class Dataset:
             return self._map_inputs(convert)._with_splits(scale=None)
         arrays = {id(array): array for split in (self.train, self.test) for array in split.images}
         # `bounds` has the values that become black and white.
-        bounds: Any = float_images.channel_range([*map(_range_samples, arrays.values())])
+        bounds: Any = float_images.channel_range([*map(range_samples, arrays.values())])
         pixels = self._map_inputs(lambda images: float_images.to_pixels(images, *bounds))
         return replace(pixels._with_splits(scale=None), black_white=bounds)
 

@@ -153,8 +153,12 @@ class Data(Part):
     clients; `none` reads no clients. If empty, common names and layouts are tried."""
     group_by: Annotated[str, BeforeValidator(_column_names)] = ""
     """Name of a column, such as a patient ID, whose rows stay together in every automatic split.
-    With several columns joined by `+`, each combination of their values is a group. If empty,
-    related samples are detected; `none` splits all samples at random."""
+    With several columns joined by `+`, each combination of their values is a group, and `name:2`
+    is the second part of a name such as `voice_S17_3`. If empty, related samples are detected;
+    `none` splits all samples at random."""
+    order_by: Annotated[str, BeforeValidator(_column_names)] = ""
+    """Name of the column of numbers or dates that orders a series, or several joined by `+`, or
+    `rows` for the order of the samples. Every automatic split holds out the end of the series."""
     split_column: Annotated[str, BeforeValidator(_column_name)] = ""
     """Name of the column that marks each row as `train`, `val` or `test`, or that has its fold
     for `folds`. If empty, the only column that marks splits or folds is used."""
@@ -166,6 +170,9 @@ class Data(Part):
     exact_labels: bool = False
     """Keep labels of custom data apart that differ only in case or spacing, such as `yes` and
     `Yes`. Single letters always stay apart."""
+    merge_labels: bool = False
+    """Make labels of custom data one class if they differ only in case. Otherwise, only rare slips
+    and spellings of yes and no are merged, and other such labels are refused."""
     layout: str = ""
     """Pattern of the paths in a custom folder, such as `{client}/{split}/{label}/*` or
     `{split}_client_{client}.csv`. If empty, common layouts are tried."""
@@ -271,6 +278,10 @@ class Data(Part):
         return ClientSplits(**self._base_settings(ClientSplits._fields))
 
     @property
+    def _merges_labels(self) -> bool:
+        return any(self._base_settings(("merge_labels",)).values())
+
+    @property
     def _fold(self) -> Fold:
         return Fold(**self._base_settings(Fold._fields))
 
@@ -306,6 +317,12 @@ class Data(Part):
         if parameters := self._synthetic:
             return synthetic.describe(parameters)
         return loading.cached_metadata(*self._reading)
+
+    @property
+    def _has_random_sampler(self) -> bool:
+        """Whether the training set is a `DataLoader` whose sampler draws anew in every epoch."""
+        data = loading.held.get(self.sha256)
+        return data is not None and data._sampling is not None
 
     @property
     def _reading(self) -> tuple[str, loading.ReadOptions]:
@@ -411,6 +428,9 @@ class Data(Part):
     @model_validator(mode="after")
     def _derive_hash_and_scale(self) -> Data:
         setting_checks.check_mask_syntax(self.read_options)
+        setting_checks.check_one_split_rule(self.read_options)
+        if self._merges_labels:
+            setting_checks.check_merged_labels(self.name, self.read_options)
         self._check_folds()
         metadata = self._record_hash()
         if self.scale == "auto":
@@ -959,6 +979,24 @@ class Data(Part):
             )
         self._check_label_shifts(run)
         self.check_images()
+        if metadata and getattr(run, "early_stopping", None) is not None:
+            self._check_questions(metadata, stops_early=True)
+
+    def _check_questions(self, metadata: loading.DatasetMetadata, stops_early: bool) -> None:
+        """Raise a ValueError if the result depends on a reading that the user has not stated."""
+        splits = self.client_splits
+        draws_test_set = metadata._has_drawn_test_set and not splits.test_client
+        draws_validation_set = (
+            stops_early or self.validation
+        ) and not metadata._has_validation_files
+        draws_split = draws_test_set or draws_validation_set or splits.local_test
+        question = (
+            metadata._column_question
+            or ("" if self._merges_labels else metadata._label_question)
+            or (metadata._split_question if draws_split else "")
+        )
+        if question and not stored_runs.is_restoring.get():
+            raise ValueError(f"data.name={self.name}: {question}")
 
     def _check_label_shifts(self, run: RunSettings) -> None:
         """Reject settings that change classes, such as `label_noise`, if the run predicts none.
@@ -982,6 +1020,8 @@ class Data(Part):
         ambiguous_subfolders = metadata.unclear if metadata else ""
         if ambiguous_subfolders and not self._keeps_natural_clients:
             raise ValueError(f"data.name={self.name}: {ambiguous_subfolders}")
+        if metadata:
+            self._check_questions(metadata, stops_early=False)
         domains = source_domains(self)
         # `domain.size` returns the number of samples that a split gets for a requested size.
         training_share = 1 if self._uses_validation_files else 1 - self._global_validation

@@ -80,7 +80,10 @@ class Run:
     clusters: pd.DataFrame
     """The candidate clusterings of a clustered protocol such as SSD-FL; otherwise empty."""
     payload: Mapping[str, np.ndarray] = field(repr=False)
-    """The final parameters and state, as arrays with a leading axis of M clients."""
+    """The final parameters and state, as arrays with a leading axis of M clients.
+
+    With `weight_averaging`, the evaluated value of the tensor NAME is `kept.<average>.NAME`.
+    """
     summary: dict[str, Any]
     config: RunConfig = field(repr=False)
     """The run's configuration."""
@@ -242,7 +245,7 @@ def _run_inline(
         if config.early_stopping:
             return _with_saved_payload(result, sink)
         # The pool's only worker holds the parameters and state of all clients.
-        state = PopulationPayload.from_store(pool.workers[0].state)
+        state = PopulationPayload.from_store(pool.workers[0].saved_state)
         return replace(result, payload=state.load())
 
 

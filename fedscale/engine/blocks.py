@@ -1,7 +1,7 @@
 """Helpers for blocks: dicts of NumPy arrays that store client state and carry it between processes.
 
 Each array is a parameter, buffer or algorithm state, with a leading client axis. What a round
-computes remains a tensor on its device until `arrays` converts it for storage or transport.
+computes remains a tensor on its device until `arrays` converts it for main memory or transport.
 
 The prefix of a name gives the entry's role: `SENT` is communicated but not trained, `KEPT` stays on
 the client, and `BUFFERS` marks model buffers. Where an entry is zero-padded, `ROWS + name` has each
@@ -16,12 +16,13 @@ from typing import Any
 
 import numpy as np
 
+from fedscale.algorithms.runtime.entries import UPLOADS
 from fedscale.core.lazy import torch
 from fedscale.core.part import Part
 from fedscale.core.payload import BUFFERS, KEPT, PROMPT_COUNTS, ROWS, SENT, Payload
 from fedscale.models.transfers import to_host, transfer_groups
 from fedscale.store.checkpoints.row_tables import pad_rows
-from fedscale.store.checkpoints.state import Block
+from fedscale.store.checkpoints.state import Block, Rows
 
 Entries = dict[str, Any]
 """Stored arrays and computed tensors by name; `views` and `arrays` convert them to one kind."""
@@ -34,6 +35,19 @@ LOSS = f"{KEPT}<loss>"
 
 ALIGNMENT = 64
 """Tensors in a flat GPU buffer start at multiples of this many elements, as fast kernels need."""
+
+
+def is_on_gpu(value: Any) -> bool:
+    """Return whether a value is a tensor on a GPU."""
+    return getattr(value, "is_cuda", False)
+
+
+def stays_on_host(name: str, value: Any) -> bool:
+    """Return whether only the host reads an entry: losses, masks, step counts and encoded bytes."""
+    if name == LOSS or name.startswith((UPLOADS, f"{KEPT}algorithm.")):
+        return True
+    is_float = value.is_floating_point() if torch.is_tensor(value) else value.dtype.kind == "f"
+    return name.startswith(f"{KEPT}moments.") and not is_float
 
 
 def trained(block: Mapping[str, Any]) -> Entries:
@@ -91,14 +105,12 @@ def views(block: Mapping[str, Any], device: str = "cpu", count: int = -1) -> Pay
     """Return named arrays or tensors as tensors on `device`, which must not be modified.
 
     They may share memory with `block`. A single row is broadcast to `count` clients without a copy.
+    The entries for which `stays_on_host` is true are not moved to a GPU.
     """
-    moved = to_host(block) if str(device) == "cpu" else _to_gpu(block, device)
+    moved = to_host(block) if str(device) == "cpu" else {**block, **_to_gpu(block, device)}
     payload = Payload()
-    for key, value in {**block, **moved}.items():
-        if torch.is_tensor(value):
-            tensor = value.to(device)
-        else:  # Arrays from Ray's object store are read-only, which torch does not support.
-            tensor = torch.as_tensor(np.require(value, requirements="W")).to(device)
+    for key, value in moved.items():
+        tensor = _as_tensor(value)
         has_all_rows = count < 0 or count == tensor.shape[0]
         payload[key] = tensor if has_all_rows else tensor.expand(count, *tensor.shape[1:])
     return payload
@@ -112,10 +124,34 @@ def arrays(payload: Mapping[str, Any]) -> Block:
     }
 
 
+def array_rows(rows: Rows) -> Rows:
+    """Return `rows` with each tensor converted to a NumPy array."""
+    converted = arrays({name: value for name, (_, value) in rows.items()})
+    return {name: (ids, converted[name]) for name, (ids, _) in rows.items()}
+
+
+def storable(payload: Mapping[str, Any]) -> Entries:
+    """Return a CPU's tensors as NumPy arrays, and leave those of a GPU there."""
+    return {
+        key: value.numpy(force=True) if torch.is_tensor(value) and value.is_cpu else value
+        for key, value in payload.items()
+    }
+
+
+def _as_tensor(value: Any) -> torch.Tensor:
+    # Arrays from Ray's object store are read-only, which torch does not support.
+    return value if torch.is_tensor(value) else torch.as_tensor(np.require(value, requirements="W"))
+
+
 def _to_gpu(block: Mapping[str, Any], device: str) -> dict[str, torch.Tensor]:
-    """Copy the arrays that can share flat buffers to a GPU, and return views of those buffers."""
+    """Copy entries from main memory to a GPU, with small arrays sharing flat buffers."""
     moved: dict[str, torch.Tensor] = {}
-    on_host = {key: value for key, value in block.items() if not torch.is_tensor(value)}
+    wanted = {
+        key: value
+        for key, value in block.items()
+        if not (is_on_gpu(value) or stays_on_host(key, value))
+    }
+    on_host = {key: value for key, value in wanted.items() if not torch.is_tensor(value)}
     for keys in transfer_groups(on_host):
         spans = {}
         offset = 0
@@ -126,8 +162,10 @@ def _to_gpu(block: Mapping[str, Any], device: str) -> dict[str, torch.Tensor]:
         staged = np.zeros(offset, block[keys[0]].dtype)
         for key, span in spans.items():
             staged[span] = block[key].ravel()
-        flat = torch.as_tensor(staged, device=device)
+        flat = torch.from_numpy(staged).to(device, non_blocking=True)
         moved |= {key: flat[span].view(block[key].shape) for key, span in spans.items()}
+    for key in wanted.keys() - moved.keys():
+        moved[key] = _as_tensor(wanted[key]).to(device, non_blocking=True)
     return moved
 
 
@@ -142,10 +180,11 @@ def modified(payload: Mapping[str, torch.Tensor], block: Block) -> Block:
 
     Return them by name, as NumPy arrays.
     """
+    originals = arrays({name: block[name] for name in payload if name in block})
     return {
         name: value
         for name, value in arrays(payload).items()
-        if name not in block or (value != block[name]).any()
+        if name not in originals or (value != originals[name]).any()
     }
 
 

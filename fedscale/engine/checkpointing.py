@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import reduce
 from typing import Any, Protocol
 
 import numpy as np
@@ -57,18 +58,18 @@ class Inventory:
     dropped: bool
 
     @classmethod
-    def of(cls, store: ClientStore) -> Inventory:
-        """Summarize a worker's client store for checkpointing.
+    def of(cls, *stores: ClientStore) -> Inventory:
+        """Summarize a worker's client stores for checkpointing.
 
         The summary lists the array names, the clients with individually stored state, and the
         clients whose state changed since the last checkpoint.
         """
         return cls(
-            names=list(store.shared),
-            stateful=store.stateful_clients(),
-            changed=store.changed_clients(),
-            row_bytes=store.private_row_bytes,
-            dropped=store.dropped,
+            names=[name for store in stores for name in store.names],
+            stateful=reduce(np.union1d, (store.stateful_clients() for store in stores)),
+            changed=reduce(np.union1d, (store.changed_clients() for store in stores)),
+            row_bytes=sum(store.private_row_bytes for store in stores),
+            dropped=any(store.dropped for store in stores),
         )
 
 
@@ -122,7 +123,7 @@ class Checkpointer:
             for index, inventory in enumerate(inventories):
                 clients = inventory.changed if only_changed else inventory.stateful
                 for ids in split_into_shards(clients, inventory.row_bytes):
-                    yield pool.get(pool.call(index, "read", ids))
+                    yield pool.get(pool.call(index, "read_for_checkpoint", ids))
 
         num_clients = self.layout[-1].stop
         return PopulationPayload(num_clients, shared, shards)

@@ -131,6 +131,8 @@ class InlinePool(_WatchedPool):
 
         from fedscale.models import passes
 
+        for worker in self.workers:
+            worker.prefetcher.close()
         passes.use_threads(1)
         torch.set_num_threads(self.threads_before)
         self.workers = []

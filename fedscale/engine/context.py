@@ -33,6 +33,7 @@ from fedscale.engine.warm_start.privacy_history import PrivacyHistory
 from fedscale.local.clients import Clients
 from fedscale.local.cohort import CohortData
 from fedscale.local.ondemand import OnDemand, load_inputs
+from fedscale.local.prefetching import Prefetcher
 from fedscale.models.learner import Learner
 from fedscale.models.side_effects import StateWatcher
 from fedscale.regimes.base import cohort_size
@@ -63,6 +64,7 @@ class RunContext:
         cache: values that other modules compute once per run, such as the validation inputs.
         max_clients: the largest size of a group of clients, once the GPU has run out of memory.
         unshifted_samples: the training set before label noise and other distribution shifts.
+        prefetcher: reads the batches of a dataset with random transforms ahead.
     """
 
     run: RunConfig
@@ -79,6 +81,7 @@ class RunContext:
     initial_model: Block = field(default_factory=dict)
     cache: dict[str, Any] = field(default_factory=dict)
     max_clients: int | None = None
+    prefetcher: Prefetcher = field(default_factory=Prefetcher)
     _batch_orders: dict[int, Any] = field(default_factory=dict)
     """Each client's current order of samples, which `batching.current_batch` caches."""
 
@@ -132,16 +135,18 @@ class RunContext:
         """The IDs of this worker's clients."""
         return np.arange(self.clients.start, self.clients.stop)
 
+    @cached_property
+    def memory_scale(self) -> float:
+        """This worker's GPU memory relative to that of a reference GPU, and 1 on a CPU."""
+        return devices.memory_scale(self.device)
+
     def chunks(self, ids: np.ndarray, row_bytes: int) -> list[np.ndarray]:
         """Split clients into groups that fit in memory, given `row_bytes` of state per client."""
         # A learner may state how many clients a group should have at least, memory permitting.
         min_clients = getattr(self.learner, "min_clients", None)
-        # `memory_scale` is the GPU's memory relative to a reference GPU, and 1 on a CPU. It is
-        # capped at 1, because a larger group would also need more main memory for its state.
-        memory_scale = min(1, devices.memory_scale(self.device))
         # `chunk_size` returns how many clients fit into a fixed memory budget. On a GPU with half
         # the reference memory, each client counts as twice its size, which halves the groups.
-        counted_bytes = int(row_bytes / memory_scale)
+        counted_bytes = int(row_bytes / self.memory_scale)
         group_size = scheduling.chunk_size(counted_bytes, self.device, min_clients)
         if self.dense:
             group_size = len(self.clients)
@@ -157,7 +162,7 @@ class RunContext:
         """
         # Only a custom component has an `origin`.
         supported = all(part._supports_gpu and not part.origin for part in parts if part)
-        budget = scheduling.CHUNK_BYTES["cuda"] * devices.memory_scale(self.device)
+        budget = scheduling.CHUNK_BYTES["cuda"] * self.memory_scale
         return self.device if supported and size <= budget else "cpu"
 
     @cached_property
@@ -369,6 +374,7 @@ class RunContext:
             # `chunked` tells the hooks that they see only a subset of the worker's clients.
             chunked=not (self.dense or is_whole_worker),
             _batch_orders=self._batch_orders,
+            _prefetcher=self.prefetcher,
             _warnings=self.warnings,
             _fresh_seed=self._fresh_seed,
         )

@@ -21,6 +21,8 @@ M_MMAP_THRESHOLD = -3
 
 MAX_RETAINED_BLOCK = 2**30
 """Freed memory blocks below this size in bytes are reused instead of returned to the system."""
+STATE_SHARE = 0.2
+"""The part of a worker's GPU memory that its clients' state may take, and gossip's messages too."""
 CONTEXT_BYTES = 5 * 10**8
 """The allowance for a process's CUDA context, which PyTorch's memory limit does not cover."""
 
@@ -79,6 +81,13 @@ def memory_scale(device: str) -> float:
     if not device.startswith("cuda"):
         return 1.0
     return memory.scale_for(reserved_share(device) * _total_memory(device))
+
+
+def state_budget(device: str) -> float:
+    """Return the bytes of client state that one store may keep on the device."""
+    if not device.startswith("cuda"):
+        return 0.0
+    return STATE_SHARE * reserved_share(device) * _total_memory(device)
 
 
 def spare_bytes(device: str) -> float:

@@ -228,6 +228,7 @@ def footprint(
     # Every worker holds its process, the models that it is training, and its clients' state. One
     # worker also holds the gathered models.
     model_bytes = (CHUNK_COPIES * clients_per_chunk + _SHARED_COPIES) * sizes.total + weights
+    model_bytes += averaged_bytes(run, sizes, clients_per_worker)
     ordinary_worker_bytes = PROCESS_BYTES + model_bytes + client_cost.per_worker_bytes
     return MemoryEstimate(
         worker_bytes=ordinary_worker_bytes + client_cost.gathered_bytes,
@@ -235,6 +236,14 @@ def footprint(
         disk_bytes=client_cost.disk_bytes,
         advice=_best_advice(client_cost, model_bytes, data, num_workers),
     )
+
+
+def averaged_bytes(run: RunConfig, sizes: PayloadSizes, num_clients: int) -> int:
+    """Estimate the size of the averaged weights of `num_clients` clients, if there are any."""
+    if run.weight_averaging is None:
+        return 0
+    num_models = 1 if run.regime._shares_one_model() else num_clients
+    return num_models * sizes.sent
 
 
 def _best_advice(

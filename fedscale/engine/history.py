@@ -26,6 +26,8 @@ class HistoryUpdate(TypedDict, total=False):
     """The best round of early stopping so far."""
     logged_epsilon: float
     """The largest `privacy_epsilon` that the user's code has logged."""
+    ends_shorter_run: bool
+    """Whether the checkpoint is the final one of a shorter run, which this run continues."""
     extension_obstacle: str
     """What custom code has done that keeps a longer run from continuing this one, or ""."""
 

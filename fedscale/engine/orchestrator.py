@@ -36,6 +36,7 @@ from fedscale.data.partition import partitioning
 from fedscale.data.partition.client_names import MAX_SAVED_NAMES, with_names
 from fedscale.data.partition.client_splits import client_names
 from fedscale.data.partition.split_checks import achieved_split_warnings
+from fedscale.data.sampling import epoch_lengths
 from fedscale.engine import blocks, extension, privacy_budget, problems, rows, scheduling
 from fedscale.engine.checkpointing import Checkpointer
 from fedscale.engine.client_actors import InlinePool, Pool, WorkerLostError, WorkerStartError
@@ -331,6 +332,18 @@ class RoundOrchestrator:
         self._restore(saved)
         if self.sink.root and not saved:
             self._record_for_warm_starts()
+        if self._history.pop("ends_shorter_run", False) and self.config.data.eval_size:
+            self._evaluate_again()
+
+    def _evaluate_again(self) -> None:
+        """Score a shorter run's last round on `data.eval_size` samples, like any other round."""
+        row = {"round": self.committed, "loss": None, "gradient_samples": None}
+        reports, overall_metrics = self._evaluate(self.committed, [row])
+        del row["loss"], row["gradient_samples"]  # The stored values of training stay.
+        self._attempt.amend_last_round("rounds", [row])
+        metric_name = overall_metrics["measure"]
+        client_rows = rows.client_rows(self.committed, reports, metric_name, self.client_columns)
+        self._attempt.amend_last_round("clients", client_rows)
 
     def _record_for_warm_starts(self) -> None:
         """Add to the history what a later run must know if it starts from this one's weights."""
@@ -365,6 +378,7 @@ class RoundOrchestrator:
             run,
             self.pool,
             samples=self._sample_counts["samples"],
+            epoch_lengths=epoch_lengths(self._sample_counts),
             chunk=scheduling.chunk_size(self.sizes.total),  # the number of clients in a group
             dense=is_dense,
         )

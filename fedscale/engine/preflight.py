@@ -44,6 +44,10 @@ def check_model(run: RunConfig, problem: Problem) -> Any:
     learner = check_data(run, problem)
     if run.privacy is not None:
         run.privacy._check_learner(learner)
+    if run.batch_transform is not None or run.loss is not None:
+        from fedscale.local.objective_trials import check_objective  # This imports PyTorch.
+
+        check_objective(run, problem.dataset, learner)
     has_model_check = run.algorithm and overrides_hook(run.algorithm, "check_model")
     needs_initial_model = has_model_check or run.warm_start
     if not needs_initial_model:

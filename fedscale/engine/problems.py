@@ -25,6 +25,7 @@ from fedscale.data.custom import loading
 from fedscale.data.custom.lazy_samples import UnreadableSampleError
 from fedscale.data.format_statistics import PUBLIC, shared_statistics
 from fedscale.data.partition import client_splits, partitioning
+from fedscale.data.sampling import EPOCH_LENGTH
 from fedscale.data.saved_format import InputFormat, check_target_scale, conform, without_outputs
 from fedscale.engine import client_fit
 from fedscale.engine.public_data import load_public_dataset
@@ -315,6 +316,9 @@ def partition_data(run: RunConfig, dataset: Dataset) -> tuple[partitioning.Parti
         cached = _CachedPartition(settings, partition, label_counts)
         _partitions[id(train)] = cached
     client_stats = {"samples": cached.partition.sizes.copy(), "labels": cached.label_counts.copy()}
+    if train._sampling is not None:
+        lengths = [train._sampling[rows].epoch_length for rows in cached.partition]
+        client_stats[EPOCH_LENGTH] = np.array(lengths, np.int64)
     return cached.partition, client_stats
 
 

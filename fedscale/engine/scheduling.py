@@ -14,6 +14,8 @@ from fedscale.core.steps.mixing import Mixing
 
 CHUNK_BYTES = {"cpu": 2**25, "cuda": 2**29}
 """The usual size of a chunk: the bytes of the parameters and state of all its clients."""
+ALGORITHM_GROUP_BYTES = {"cpu": 2**22, "cuda": 2**27}
+"""The total size of an algorithm's models that train together, with several copies of each."""
 MIN_CLIENTS = 8
 """A chunk of large models may exceed `CHUNK_BYTES` to have this many clients, so that it keeps
 several threads busy."""

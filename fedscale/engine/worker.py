@@ -31,6 +31,7 @@ from fedscale.core.payload import ClientStats, Payload
 from fedscale.core.steps.step import Step
 from fedscale.data.checks.run_overlap import overlap_warnings
 from fedscale.data.partition.partitioning import Partition
+from fedscale.data.sampling import EPOCH_LENGTH
 from fedscale.engine import blocks, devices
 from fedscale.engine.algorithm import batched_training
 from fedscale.engine.algorithm.client_updates import ClientUpdates
@@ -42,11 +43,13 @@ from fedscale.engine.algorithm.live_training import LiveTraining
 from fedscale.engine.algorithm.runner import AlgorithmRunner, Inbox
 from fedscale.engine.checkpointing import Inventory
 from fedscale.engine.context import NO_STEP, RunContext
+from fedscale.engine.device_store import DeviceStore
 from fedscale.engine.errors import error_context
 from fedscale.engine.evaluation.deployment import ModelReader, model_entries
 from fedscale.engine.evaluation.evaluation_reports import PopulationReport, WorkerReport
 from fedscale.engine.evaluation.evaluator import Evaluator, Summary
 from fedscale.engine.evaluation.validation import Validator
+from fedscale.engine.evaluation.weight_averaging import add_round, check_fixed_sizes
 from fedscale.engine.footprint import PayloadSizes, spills
 from fedscale.engine.hooks.calls import call_hook, seed_hook
 from fedscale.engine.initialization import InitialState
@@ -61,8 +64,10 @@ from fedscale.engine.warm_start.leakage import LeakCheck, trained_samples
 from fedscale.local.clients import MOMENTS
 from fedscale.local.compiler import configure_compiler
 from fedscale.local.epochs import tiny_batch_warnings
+from fedscale.local.prefetching import Prefetcher
 from fedscale.models import memory, passes
 from fedscale.models.learner import Learner
+from fedscale.store.checkpoints import weight_averages
 from fedscale.store.checkpoints.state import Block, ClientStore, Rows, as_rows, assemble
 from fedscale.store.checkpoints.trained_samples import TrainedSamples
 from fedscale.updates.transform import transforms
@@ -80,13 +85,13 @@ class ClientWorker:
 
     context: RunContext
     """The current run's configuration, model and data, and this worker's range of clients."""
-    state: ClientStore
+    state: DeviceStore
     """The current parameters and algorithm state of the worker's clients.
 
     `state.shared` is a block with a single row. A client has these values, except for the tensors
     for which the store holds an individual row.
     """
-    outbox: ClientStore
+    outbox: DeviceStore
     """The state that the clients offer to their neighbours in a gossip round; otherwise empty.
 
     The gossip protocol's training function, in the module `gossip`, fills it.
@@ -102,6 +107,7 @@ class ClientWorker:
         if self._trains:
             passes.use_threads(threads)
         self.threads = threads if device == "cpu" else 1
+        self.prefetcher = Prefetcher(threads)
         devices.configure_process(device)
         self.device = device
         # `setup` sets this for the run. The worker pool applies it to each later call of a method.
@@ -122,6 +128,12 @@ class ClientWorker:
         # `sent` maps the name of each tensor in a message to its name in `outbox`. The two names
         # are equal unless, for example, compression sends an estimate in place of the tensor.
         self.sent: dict[str, str] = {}
+
+        # With `weight_averaging`, this has the averages of the models in `state` over the rounds.
+        self.averages = DeviceStore(range(0))
+
+        # A GPU's only worker keeps its upload here from `train_cohort` until `update_server`.
+        self.upload: Any = None
 
         # An `Algorithm` is a method written in plain PyTorch. If the run has one, this object calls
         # its hooks. Otherwise, the run's components train and aggregate many clients at once.
@@ -179,13 +191,15 @@ class ClientWorker:
                 clients=clients,
                 partition=partition,
                 client_stats=client_stats,
+                prefetcher=self.prefetcher,
             )
+        lengths = client_stats.get(EPOCH_LENGTH, partition.sizes)
         if self._trains:
-            compiler_warnings = configure_compiler(self.learner, run, self.context._max_samples)
+            compiler_warnings = configure_compiler(self.learner, run, int(lengths.max(initial=0)))
             self.context.warnings.update(compiler_warnings)
         if run.trains:
             is_pooled = "pooled data" in run.regime.offers
-            sizes = partition.sizes.sum(keepdims=True) if is_pooled else partition.sizes
+            sizes = lengths.sum(keepdims=True) if is_pooled else lengths
             self.context.warnings.update(tiny_batch_warnings(run.local, sizes, self.learner))
         if run.precision == "tf32" and precision != "tf32":
             self.context.warnings.add("precision=tf32: this device has no TF32, so float32 is used")
@@ -207,10 +221,12 @@ class ClientWorker:
     def _forget_run(self) -> None:
         """Free the previous run's data and client state before those of the next are created."""
         vars(self).pop("context", None)
-        self.state = self.outbox = ClientStore(range(0))  # a store without clients
+        self.state = self.averages = self.outbox = DeviceStore(range(0))  # a store without clients
+        self.prefetcher.close()
         self.discard_nodes()
         self.initial = None
         self.algorithm = None
+        self.upload = None
         self._best_round = 0
         self._last_round = 0
 
@@ -250,6 +266,7 @@ class ClientWorker:
                 is_tuning = bool(context.run.data.validation)
                 context.warnings.update(overlap_warnings(dataset, context.partition, is_tuning))
             initial_tensors = self.initial.shared  # those of client 0, the default for all clients
+            check_fixed_sizes(context.run, initial_tensors)
             sent_names = self._sent_names(initial_tensors)
             # `model_entries` keeps the parameters and buffers, and drops the algorithm state.
             context.initial_model = model_entries(initial_tensors)
@@ -277,11 +294,14 @@ class ClientWorker:
         context = self.context
         with error_context("before round 1", context.clients):
             self.discard_nodes()
-            self.outbox = ClientStore(range(0))
+            self.outbox = DeviceStore(range(0))
             # If a round reads only the sampled clients, the store may move the clients' individual
             # state to temporary files, which is called spilling.
             may_spill = spills(context.run, context.dense)
-            self.state = ClientStore(context.clients, shared, may_spill)
+            budget = devices.state_budget(self.device)
+            state, averages = weight_averages.split(shared or {})
+            self.state = DeviceStore(context.clients, state, may_spill, self.device, budget)
+            self.averages = DeviceStore(context.clients, averages, may_spill, self.device, budget)
             if self.test_inputs is None:
                 self._preprocess_test_set()
             # Reading this cached property preprocesses the training samples now, so that this does
@@ -310,32 +330,44 @@ class ClientWorker:
 
     # Checkpoints. The orchestrator saves and restores the clients' state through these methods.
 
-    def read(self, ids: np.ndarray) -> Rows:
-        """Return the state stored individually for clients `ids`, with one array row per client."""
-        return self.state.rows(ids)
+    @property
+    def saved_state(self) -> ClientStore:
+        """All that a checkpoint stores of the clients: their state and their averaged weights."""
+        return weight_averages.joined(self.state, self.averages)
+
+    def read_for_checkpoint(self, ids: np.ndarray) -> Rows:
+        """Return the result of `read`, and the averaged weights that are these clients' own."""
+        return self.saved_state.rows(ids)
 
     def write(self, rows: Rows) -> None:
         """Store per-client parameters and state that were read from a checkpoint."""
-        self.state.write(rows)
+        state, averages = weight_averages.split(rows)
+        self.state.write(state)
+        self.averages.write(averages)
 
     def shared(self, names: Sequence[str]) -> Block:
         """Return the named arrays of the state that clients share, such as the global model.
 
         A client uses these values unless individual values are stored for it.
         """
-        return {name: self.state.shared[name] for name in names}
+        return self.saved_state.shared_arrays(names)
 
     def inventory(self, saving: bool) -> Inventory:
         """Return a summary of this worker's client state, to decide what a checkpoint writes.
 
         If `saving` is True, also mark the state of all clients as saved.
         """
-        inventory = Inventory.of(self.state)
+        inventory = Inventory.of(self.state, self.averages)
         if saving:
             self.state.mark_saved()
+            self.averages.mark_saved()
         return inventory
 
     # Rounds. A round trains the clients, aggregates their models, and ends with `finish_step`.
+
+    def read(self, ids: np.ndarray) -> Rows:
+        """Return the state stored individually for clients `ids`, with one array row per client."""
+        return self.state.rows(ids)
 
     def collect_client_stats(self) -> list[Block]:
         """Measure what is needed to sample or cluster this worker's clients, such as their losses.
@@ -349,7 +381,7 @@ class ClientWorker:
         for ids in context.chunks(context.ids, self.state.row_bytes):
             with error_context("collect_client_stats", ids):
                 # `blocks.tensors` copies a block to the device, and `blocks.arrays` converts back.
-                payload = blocks.tensors(self.state.read(ids), self.device, len(ids))
+                payload = blocks.tensors(self.state.load(ids), self.device, len(ids))
                 # `view` bundles the group's tensors and data into the object that hooks receive.
                 clients = context.view(ids, payload, uses_data=True)
                 # With `adds="any"`, the hook may return tensors under any new names.
@@ -362,24 +394,33 @@ class ClientWorker:
         with error_context(f"round {round}", self.context.clients):
             self.context._enter_round(round)
 
-    def trainer(self, step: Step, inbox: Inbox | None = None) -> LocalTrainer:
+    def trainer(
+        self, step: Step, inbox: Inbox | None = None, *, stores_results: bool = False
+    ) -> LocalTrainer:
         """Return the object that trains this worker's clients in `step`.
 
         The trainer's method `train` splits the clients into groups that fit in memory, and trains
         one group after another. If the run has an `Algorithm`, `inbox` holds the message that its
-        server has broadcast to each client.
+        server has broadcast to each client. `stores_results` promises that the clients' new state
+        goes straight to `state`, which may therefore keep their nested values on the GPU.
         """
         if self.algorithm is None:
-            return LocalTrainer(self.context, step)
+            return LocalTrainer(self.context, step, free_memory=self._leave_device)
         # For each group of clients, the trainer calls `train_group` in place of built-in training.
         # It limits the size of the groups by the bytes of one client's individual state.
-        train_group = partial(_call_client_update, self.algorithm, inbox)
+        store = self.state if stores_results else None
+        train_group = partial(_call_client_update, self.algorithm, inbox, store)
         is_batched = not batched_training.obstacle(self.algorithm, step)
         batched_clients = batched_training.group_size(self.algorithm) if is_batched else 0
         private_bytes = self.state.private_row_bytes
         return LocalTrainer(self.context, step, train_group, private_bytes, batched_clients)
 
-    def aggregate(self, step: Step, exchange: Exchange, report: StageReport) -> Block:
+    def _leave_device(self) -> bool:
+        """Move the clients' state to main memory, and return whether that has freed any memory."""
+        had_state = [store.leave_device() for store in (self.state, self.averages, self.outbox)]
+        return any(had_state)
+
+    def aggregate(self, step: Step, exchange: Exchange, report: StageReport) -> blocks.Entries:
         """Aggregate models, and return the receivers' new parameters and state.
 
         Args:
@@ -465,13 +506,18 @@ class ClientWorker:
         With `drop_moments`, also discard the clients' optimizer state, such as Adam's moments.
         """
         self.step = NO_STEP
-        self.outbox = ClientStore(range(0))
+        self.outbox = DeviceStore(range(0))
         for groups in returned:
             for rows in groups:
                 self.state.write(rows)
         self.state.share(shared)
+        self.state.end_exchange()
         if drop_moments:
             self.state.remove(f"{MOMENTS}.")  # The names of the optimizer state have this prefix.
+
+    def update_averages(self, round: int) -> None:
+        """Add the clients' models after `round` to their averages."""
+        add_round(self.context, self.state, self.averages, round)
 
     def _end_exchanges(self) -> None:
         """Discard the clients' copies of their models after the last exchange of a round.
@@ -546,6 +592,7 @@ class ClientWorker:
         finalizing = [part for part in run.parts if overrides_hook(part, "finalize")]
         if run.trains and all(part.origin is None for part in finalizing):
             meter.declared_batch_size = run.local.batch_size  # Built-in generators use this size.
+            meter.is_functional = True  # Their teachers continue the generator's batch.
         with backward.measuring():
             backward.use_meter(meter)
             return self.finalize(*snapshots), report
@@ -554,7 +601,7 @@ class ClientWorker:
 
     def evaluator(self, round: int) -> Evaluator:
         """Return an `Evaluator` that tests the current models of this worker's clients."""
-        reader = ModelReader(self.context, self.state)
+        reader = ModelReader(self.context, weight_averages.evaluated(self.saved_state))
         # With `data.eval_size`, an evaluation normally uses a subset of the test set. The evaluator
         # uses the whole set in the run's final round. Early stopping changes this in two ways: the
         # best round also gets the whole set, and the round at which the run stops counts as final.
@@ -584,7 +631,8 @@ class ClientWorker:
         """
         session = self._hook_session()
         with error_context(f"round {round}, validation", self.context.clients), session:
-            return Validator(self.context, self.state, round, self.algorithm).monitored(ids)
+            store = weight_averages.evaluated(self.saved_state)
+            return Validator(self.context, store, round, self.algorithm).monitored(ids)
 
     def _note_stopping(self, best_round: int, last_round: int) -> None:
         """Note the rounds that early stopping has chosen, which are evaluated in full."""
@@ -625,6 +673,7 @@ class ClientWorker:
 def _call_client_update(
     runner: AlgorithmRunner,
     inbox: Inbox | None,
+    store: DeviceStore | None,
     step: Step,
     report: StageReport,
     ids: np.ndarray,
@@ -634,4 +683,4 @@ def _call_client_update(
 
     Each item of the result is a slice of `ids` with those clients' new tensors and losses.
     """
-    return ClientUpdates(runner, inbox, step, report, ids, block).results()
+    return ClientUpdates(runner, inbox, step, report, ids, block, store).results()

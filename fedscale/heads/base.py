@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import Any, ClassVar
 
+from fedscale.core.keys import TRAINING_SLOTS
 from fedscale.core.part import Clients, Part, RunSettings, Step, overrides_hook
 from fedscale.core.payload import Payload
 
@@ -42,8 +43,8 @@ class Head(Part):
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
         """Return the groups of settings that have no effect with this classifier head.
 
-        A closed-form head on a frozen backbone without prompts needs no training, so the "local",
-        "optimizer" and "augment" settings are unused.
+        A closed-form head on a frozen backbone without prompts needs no training, so the settings
+        of local training are unused.
         """
         # The configuration is still being built, so `run` is a dict of its components by slot.
         backbone = run["backbone"]
@@ -51,7 +52,7 @@ class Head(Part):
         # Prompts are trainable input tokens, which only some backbones use.
         trains_prompts = prompts.count and "prompts" not in backbone.unused_slots(run)
         trains_nothing = self.from_statistics and backbone.frozen and not trains_prompts
-        return ("local", "optimizer", "augment") if trains_nothing else ()
+        return TRAINING_SLOTS if trains_nothing else ()
 
     def check(self, run: RunSettings) -> None:
         """Reject backbones that do not provide frozen features when the head needs them."""

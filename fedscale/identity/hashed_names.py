@@ -39,6 +39,7 @@ HASHED_AS = {
     "merge.server_optimizers.fedopt.ServerSGD": "server_optimizers.fedopt.ServerSGD",
     "merge.server_optimizers.fedopt.ServerYogi": "server_optimizers.fedopt.ServerYogi",
     "models.base.BackboneWithWeights": "models.base.Stored",
+    "models.builtin.cnn.CNN": "models.base.CNN",
     "models.builtin.lstm.LSTM": "models.whole.lstm.LSTM",
     "models.builtin.lstm._LeafLSTM": "models.whole.lstm._LeafLSTM",
     "models.builtin.mlp.Linear": "models.whole.mlp.Linear",

@@ -167,12 +167,12 @@ class Augmenter:
             self.samples[all_positions] = np.concatenate([*samples])
         self.generators = move_generators(clients, order)
 
-    def __call__(self, positions: np.ndarray, counts: Sequence[int]) -> Tensor:
+    def __call__(self, positions: np.ndarray, counts: Sequence[int], first: int = 0) -> Tensor:
         """Return randomly cropped and flipped model inputs for the samples at `positions`.
 
-        The clients' mini-batches are concatenated; `counts` gives their sizes.
+        The mini-batches of the clients from `first` on are concatenated; `counts` has their sizes.
         """
-        shifts, flips = draw_moves(self.clients.run.local, self.generators, counts)
+        shifts, flips = draw_moves(self.clients.run.local, self.generators[first:], counts)
         self._last_moves = shifts, flips
         # If possible, the cached inputs are cropped on their device.
         if self.load_inputs is not None and self.height_axis is not None:

@@ -101,6 +101,9 @@ class Local(Part):
     message that rejects the combination. It is "" if there is no conflict."""
     _synchronous_only: ClassVar[bool] = False
     """Whether the rule needs synchronous rounds with a server or with undirected gossip."""
+    _only_corrects_gradients: ClassVar[bool] = False
+    """Whether `train` returns the parameters of a single `fit` with a gradient correction, and any
+    state is named `kept.X.PARAMETER` or `sent.X.PARAMETER`. The rule then suits an `Algorithm`."""
 
     lr: Positive = 1e-4
     """Learning rate."""

@@ -25,6 +25,7 @@ from fedscale.data.partition.partitioning import Partition
 from fedscale.local import cohort, personal
 from fedscale.local.custom_loss import CustomLoss, Loss
 from fedscale.local.ondemand import ON_DEMAND_BATCH, OnDemand
+from fedscale.local.prefetching import Prefetcher
 from fedscale.local.training_data import TrainingData
 from fedscale.models.group_loss import GroupLoss
 from fedscale.models.learner import Learner
@@ -107,6 +108,8 @@ class Clients(protocols.Clients):
 
     If clients aggregate after every mini-batch, each call of `fit` takes one batch of that order.
     """
+    _prefetcher: Prefetcher = field(default_factory=Prefetcher, kw_only=True, repr=False)
+    """Reads the batches of a dataset with random transforms ahead."""
     _warnings: set[str] = field(default_factory=set, kw_only=True, repr=False)
     """The warnings of the run, which stores them and prints each one once."""
     _fresh_seed: int | None = field(default=None, kw_only=True, repr=False)
@@ -244,13 +247,12 @@ class Clients(protocols.Clients):
             context=self,  # The optimizer's `init` hook receives this as its `clients`.
         )
         self.fits.append(fitted)
-        # The losses and step counts in `fits` stay on the CPU, where the engine reads them. The
-        # hook gets them on the parameters' device, so that it can combine them with parameters.
+        # The step counts in `fits` stay on the CPU, where the engine reads them. The hook gets them
+        # on the parameters' device, so that it can combine them with parameters.
         # `effective_steps` is the step count, adjusted for the optimizer's momentum.
         device = self.model.device
         return replace(
             fitted,
-            loss=fitted.loss.to(device, non_blocking=True),
             steps=fitted.steps.to(device, non_blocking=True),
             effective_steps=fitted.effective_steps.to(device, non_blocking=True),
         )
@@ -296,6 +298,7 @@ class Clients(protocols.Clients):
             initial_state = self.run.optimizer.init(start, self)
             for name, initial in initial_state.items():
                 mask = never_trained.view(-1, *[1] * (initial.ndim - 1))  # (C, 1, …, 1)
+                mask = mask.to(moments[name].device, non_blocking=True)
                 moments[name] = torch.where(mask, initial.to(moments[name]), moments[name])
         return moments
 

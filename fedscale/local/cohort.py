@@ -4,10 +4,8 @@ Every trainable tensor has a leading client dimension, and the result equals tra
 separately. Clients are sorted by decreasing number of mini-batches, so those that are still
 training always occupy the first rows.
 
-`train` plans the mini-batches and chooses a loop: `BatchedTraining`, in which all clients take each
-step together, or `PlainTraining`, which runs each client on a real `nn.Module`. `_train_sorted`
-sorts the clients, runs that loop and restores their order. The tensors are held in a `Payload`, a
-dict of tensors with a row per client.
+`train` plans the mini-batches, sorts the clients, runs the loop of `local.loop`, and restores their
+order. The tensors are held in a `Payload`, a dict of tensors with a row per client.
 """
 
 from __future__ import annotations
@@ -15,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import numpy as np
@@ -26,21 +24,26 @@ from fedscale.core import seeds
 from fedscale.core.containers.slicing import batch_slices
 from fedscale.core.part import Clients
 from fedscale.core.payload import BUFFERS, DRAWS, Payload
+from fedscale.data.sampling import EPOCH_LENGTH
 from fedscale.local.base import Local
 from fedscale.local.batch_loading import CohortData, plan_batches
-from fedscale.local.batched import BatchedTraining, select_clients
+from fedscale.local.batched import BatchedSteps, FusedSteps
 from fedscale.local.batching import BatchSchedule, client_streams
+from fedscale.local.criterion import Criterion, criterion_of
 from fedscale.local.custom_loss import CustomLoss
+from fedscale.local.group_schedules import RoundSchedule
+from fedscale.local.loop import Steps, Tile, Training, take_steps
 from fedscale.local.optimizers import Optimizer
-from fedscale.local.plain import PlainTraining
+from fedscale.local.plain import PlainSteps
 from fedscale.local.poisson import PoissonSchedule, uses_dp_sgd
 from fedscale.local.private_gradients import PrivateGradients
-from fedscale.local.sgd import learning_rates, scheduled_optimizer
+from fedscale.local.sgd import learning_rates
 from fedscale.local.torch_optimizers import TorchOptimizer
 from fedscale.local.torch_steps import TorchSteps
 from fedscale.models.fast import operators
 from fedscale.models.group_loss import GroupLoss
 from fedscale.models.learner import Learner, faster_operators
+from fedscale.models.passes import to_device
 from fedscale.models.seeding import preserve_generators
 
 GradientCorrection = Callable[..., Mapping[str, Tensor]]
@@ -118,7 +121,7 @@ def train(
         correct: modifies the gradients at every step, as `correct(grads, params, **aligned)`.
         aligned: further arguments of `correct` with one row per client, such as SCAFFOLD's control
             variates. They are sorted and sliced together with the gradients, so the rows match.
-        loss: a custom loss that replaces the learner's.
+        loss: a custom loss that replaces the learner's and that of the setting `loss`.
         memory: optimizer state to continue from; None starts from scratch.
         context: the group of clients as the calling method sees it, with the run's settings and the
             plan of the round (`context.step`).
@@ -138,6 +141,9 @@ def train(
     schedule, load_batch = plan_batches(data, active, local, shuffle_generators, context)
     padded_batch_size = _padded_batch_size(local, schedule, context)
 
+    criterion = _criterion(context, loss)
+    if criterion and not loss:
+        loss = GroupLoss(criterion.of_clients)
     if isinstance(loss, GroupLoss):
         loss = replace(loss, places=schedule.order.tolist())
     # A custom loss may use frozen reference models, such as a teacher. `beside` returns their
@@ -145,62 +151,77 @@ def train(
     elif loss:
         payload |= loss.beside()
     optimizer_state = Payload(memory or optimizer.init(start, context))
-    if context is not None:
-        optimizer = scheduled_optimizer(optimizer, context.run, context.step)
+    round_schedule = None if context is None else _round_schedule(context, round)
+    if round_schedule and round_schedule.run.scheduler:
+        optimizer = round_schedule.optimizer()
     torch_steps = None
     if isinstance(optimizer, TorchOptimizer):
         assert context is not None
-        torch_steps = TorchSteps(optimizer, rates, _optimizer_seeds(context, schedule))
+        assert round_schedule is not None
+        optimizer_seeds = _optimizer_seeds(context, schedule)
+        torch_steps = TorchSteps(optimizer, rates, optimizer_seeds, round_schedule)
         if memory or optimizer.carry or context.step.remember:
-            torch_steps.keep_state(start, optimizer_state)
+            torch_steps.keep_state(payload, optimizer_state, getattr(learner, "_plain", None))
     if getattr(learner, "random", False):  # The model draws random numbers, as dropout does.
         payload[DRAWS] = _dropout_seeds(seed, seed_round, clients)
 
     private_gradients = None
     if isinstance(schedule, PoissonSchedule):
         assert context is not None
-        private_gradients = PrivateGradients(context, schedule, names)
+        private_gradients = PrivateGradients(context, schedule, names, criterion)
 
-    # If the learner trains each client on a real `nn.Module`, its `_plain` provides the modules.
-    plain_path = getattr(learner, "_plain", None)
-    training: PlainTraining | BatchedTraining
-    if plain_path and not private_gradients:
-        # This loop normally trains one client after the other, and calls `correct` with one row.
-        # A built-in correction allows that, but one that the user wrote may expect the rows of all
-        # clients. In that case, the clients take each step together.
-        is_built_in_method = context is not None and not context._is_custom
-        has_custom_correction = correct is not None and not is_built_in_method
-        training = PlainTraining(
-            path=plain_path,
-            schedule=schedule,
-            load_batch=load_batch,
-            optimizer=optimizer,
-            rates=rates,
-            correct=correct,
-            loss=loss,
-            max_samples_per_pass=chunk,
-            in_lockstep=has_custom_correction,
-            torch_steps=torch_steps,
-        )
-    else:
-        training = BatchedTraining(
-            learner=learner,
-            schedule=schedule,
-            load_batch=load_batch,
-            optimizer=optimizer,
-            rates=rates,
-            correct=correct,
-            loss=loss,
-            max_samples_per_pass=chunk,
-            padded_batch_size=padded_batch_size,
-            private_gradients=private_gradients,
-            torch_steps=torch_steps,
-        )
+    training = Training(
+        learner=learner,
+        optimizer=optimizer,
+        rates=rates,
+        correct=correct,
+        loss=loss,
+        max_samples_per_pass=chunk,
+        padded_batch_size=padded_batch_size,
+        private_gradients=private_gradients,
+        torch_steps=torch_steps,
+        schedule=round_schedule if round_schedule and round_schedule.varies else None,
+        num_steps=schedule.steps[schedule.order].tolist(),
+    )
+    seeds_global_generators = torch_steps or getattr(learner, "_plain", None)
     with (
-        preserve_generators(learner.device) if torch_steps else nullcontext(),
+        preserve_generators(learner.device) if seeds_global_generators else nullcontext(),
         operators.replacing(faster_operators(learner, padded_batch_size)),
     ):
-        return _train_sorted(training, payload, start, optimizer_state, aligned or {})
+        sorted_group = _sorted(schedule, payload, optimizer_state, aligned or {})
+        steps = _choose_steps(training, sorted_group, context)
+        loss_sums = take_steps(steps, sorted_group, schedule, load_batch, learner.device)
+    return _result(training, schedule, sorted_group, loss_sums, start)
+
+
+def _criterion(context: Clients | None, loss: CustomLoss | GroupLoss | None) -> Criterion | None:
+    """Return the criterion of the setting `loss`; refuse a local update that would ignore it."""
+    if context is None or context.run.loss is None:
+        return None
+    if isinstance(loss, CustomLoss):
+        raise ValueError(
+            f"clients.fit() has its own loss, so {context.run.loss.as_setting} would have no "
+            "effect; remove that setting, and call the criterion in your loss"
+        )
+    return criterion_of(context.run, context._unrestricted.dataset, context.model.device)
+
+
+def _choose_steps(training: Training, group: Tile, context: Clients | None) -> Steps:
+    """Return the fastest way to take the steps that the model and the method allow."""
+    plain_path = getattr(training.learner, "_plain", None)  # A custom learner may lack it.
+    if plain_path and not training.private_gradients:
+        # A correction that the user wrote may expect the rows of all clients.
+        is_built_in_method = context is not None and not context._is_custom
+        in_lockstep = training.correct is not None and not is_built_in_method
+        return PlainSteps(training, group, plain_path, in_lockstep)
+    return FusedSteps.if_possible(training, group) or BatchedSteps(training, group)
+
+
+def _round_schedule(context: Clients, round: int) -> RoundSchedule:
+    run = context.run
+    number = context.step._position.batch
+    total = run.regime._batches_per_round(run, _longest_epoch(context)) if number else 0
+    return RoundSchedule(run, context.step.cycle or round, batch=(number, total))
 
 
 def _optimizer_seeds(context: Clients, schedule: BatchSchedule) -> list[int]:
@@ -229,10 +250,16 @@ def _padded_batch_size(local: Local, schedule: BatchSchedule, context: Clients |
     This is the batch size, unless even the largest client has fewer samples. Padding affects
     rounding, so the largest client of the whole run counts, and not only that of this group.
     """
-    # Differential privacy hides that size from the method's own code, but not from `_unrestricted`.
-    max_samples_in_run = context._unrestricted.max_samples if context else 0
-    max_client_samples = max(schedule.largest, max_samples_in_run)
-    return min(local.batch_size, max_client_samples)
+    longest_in_run = _longest_epoch(context) if context else 0
+    return min(local.batch_size, max(schedule.largest, longest_in_run))
+
+
+def _longest_epoch(context: Clients) -> int:
+    """Return the most samples that any client of the run draws in an epoch."""
+    # Differential privacy hides the sizes from the method's own code, but not from `_unrestricted`.
+    clients = context._unrestricted
+    lengths = clients.client_stats.get(EPOCH_LENGTH)
+    return clients.max_samples if lengths is None else int(lengths.max())
 
 
 def _dropout_seeds(seed: int, round: int, clients: Sequence[int]) -> Tensor:
@@ -242,72 +269,70 @@ def _dropout_seeds(seed: int, round: int, clients: Sequence[int]) -> Tensor:
     return torch.tensor(np.array(keys))
 
 
-def _train_sorted(
-    training: PlainTraining | BatchedTraining,
+class _Permutation:
+    """Reorders the clients of tensors, with one upload of the order per device."""
+
+    def __init__(self, order: np.ndarray) -> None:
+        self._order = order
+        self.is_identity = bool((np.diff(order) > 0).all())
+        self._index = cache(partial(to_device, order))
+
+    def copy(self, value: Any) -> Any:
+        """Return a reordered copy of a tensor, an array or a `Payload`."""
+        if isinstance(value, Payload):
+            return Payload({name: self.copy(entry) for name, entry in value.items()})
+        if not isinstance(value, Tensor):
+            return np.asarray(value)[self._order]
+        if self.is_identity:
+            return value.clone(memory_format=torch.contiguous_format)
+        return value[self._index(value.device)]
+
+    def __call__(self, value: Any) -> Any:
+        """Return a value with its clients reordered, and without a copy if they stay in place."""
+        return value if self.is_identity else self.copy(value)
+
+
+def _sorted(
+    schedule: BatchSchedule,
     payload: Payload,
-    start: Payload,
     optimizer_state: Payload,
     correction_args: Mapping[str, Payload | Tensor],
-) -> Fit:
-    """Copy the clients' state in the order of the schedule, train it, and restore their order.
-
-    The arguments and the result are in the clients' original order, whereas the variables named
-    `sorted_*` are in the order of the schedule. The dict `optimizer_state` is overwritten.
-    """
-    schedule = training.schedule
-    steps = torch.from_numpy(schedule.steps)
-    # `order` lists the clients' positions by decreasing step count, and indexing with `unsort`
-    # undoes it. For example, the steps [2, 5, 3] give order = [1, 2, 0] and unsort = [2, 0, 1].
-    sorted_copy: Callable[[Any], Any]
-    unsort: Tensor | slice
-    is_already_sorted = (np.diff(schedule.order) > 0).all()
-    if is_already_sorted:
-        sorted_copy = _copy
-        unsort = slice(None)
-    else:
-        order = torch.from_numpy(schedule.order)
-        sorted_copy = partial(select_clients, clients=order)  # Indexing with a tensor makes a copy.
-        unsort = order.argsort()
-
-    sorted_state = sorted_copy(payload)
+) -> Tile:
+    """Copy the clients' state in the order of the schedule; `optimizer_state` is overwritten."""
+    sort = _Permutation(schedule.order)
+    num_clients = len(schedule.order)
+    state = sort.copy(payload)
     # The optimizer's tensors are replaced one by one, so that each original can be freed at once.
-    sorted_optimizer_state = optimizer_state
     for name in optimizer_state:
-        sorted_optimizer_state[name] = sorted_copy(optimizer_state[name])
-    sorted_correction_args = {name: sorted_copy(value) for name, value in correction_args.items()}
+        optimizer_state[name] = sort.copy(optimizer_state[name])
     # A continued optimizer state has the entry "steps", each client's step count so far.
-    sorted_previous_steps = sorted_optimizer_state.pop("steps", torch.zeros_like(steps)).cpu()
+    previous_steps = optimizer_state.pop("steps", torch.zeros(num_clients, dtype=torch.int64))
+    arguments = {name: sort.copy(value) for name, value in correction_args.items()}
+    return Tile(range(num_clients), state, optimizer_state, arguments, previous_steps.cpu())
 
-    # This updates the state and the optimizer state in place.
-    sorted_loss_sums = training.run(
-        sorted_state, sorted_optimizer_state, sorted_correction_args, sorted_previous_steps
-    )
 
-    trained_names = training.rates.keys()  # Only the trained parameters have a learning rate.
-    buffer_names = [name for name in sorted_state if name.startswith(BUFFERS)]
-    total_steps = sorted_previous_steps[unsort] + steps
-    to_effective_steps = training.optimizer.effective_steps
+def _result(
+    training: Training, schedule: BatchSchedule, group: Tile, loss_sums: Tensor, start: Payload
+) -> Fit:
+    """Return what the sorted `group` has learned, in the clients' original order."""
+    unsort = _Permutation(schedule.order.argsort())
+    steps = torch.from_numpy(schedule.steps)
+    state = group.state
     return Fit(
-        params=Payload({name: sorted_state[name][unsort] for name in trained_names}),
-        loss=sorted_loss_sums.cpu()[unsort] / steps,
+        # Only the trained parameters have a learning rate.
+        params=Payload({name: unsort(state[name]) for name in training.rates}),
+        loss=unsort(loss_sums) / to_device(schedule.steps, loss_sums.device),
         steps=steps,
-        # `at` indexes the client axis of every tensor.
-        moments=sorted_optimizer_state.at(unsort) | {"steps": total_steps},
-        buffers=Payload({name: sorted_state[name][unsort] for name in buffer_names}),
+        moments=unsort(group.optimizer_state) | {"steps": unsort(group.previous_steps) + steps},
+        buffers=Payload({name: unsort(state[name]) for name in state if name.startswith(BUFFERS)}),
         start=start,
         rates=training.rates,
-        effective_steps=to_effective_steps(steps.clamp(min=1)),  # `mean_gradient` divides by it.
+        # `mean_gradient` divides by this number.
+        effective_steps=(training.schedule or training.optimizer).effective_steps(
+            steps.clamp(min=1)
+        ),
         _samples=schedule.samples,
     )
-
-
-def _copy(value: Any) -> Any:
-    """Return a copy of a tensor, an array or a `Payload`."""
-    if isinstance(value, Payload):
-        return Payload({name: _copy(entry) for name, entry in value.items()})
-    if isinstance(value, Tensor):
-        return value.clone(memory_format=torch.contiguous_format)
-    return np.array(value)
 
 
 def batches(

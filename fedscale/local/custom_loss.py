@@ -87,10 +87,11 @@ def gradients(
             # `at` selects the group's rows of all tensors, and `params` replaces the trainable
             # ones. The outputs are logits and features, both with the leading axes (G, batch_size).
             state = payload.at(group)
-            outputs = learner.outputs(state | params, x, training=True)
             if isinstance(loss, GroupLoss):
-                yield group, params, loss.at(group)(outputs.logits, y, counts[group])
+                logits = _training_logits(learner, state | params, x)
+                yield group, params, loss.at(group)(logits, y, counts[group])
             else:
+                outputs = learner.outputs(state | params, x, training=True)
                 yield group, params, _mean_losses(learner, loss, state, outputs, x, y)
 
     # `run_backward_passes` differentiates each group's losses with respect to its parameters.
@@ -104,6 +105,12 @@ def gradients(
     if DRAWS in payload:
         payload[DRAWS] += 1
     return grads, losses
+
+
+def _training_logits(learner: Learner, state: Payload, x: Tensor) -> Tensor:
+    if isinstance(learner, Learner):
+        return learner._training_logits(state, x)
+    return learner.outputs(state, x, training=True).logits
 
 
 def _mean_losses(

@@ -26,6 +26,7 @@ class FedDyn(Local):
     key: ClassVar[str] = "feddyn"
     needs: ClassVar[Set[str]] = {"server", "equal weights"}
     _supports_gpu: ClassVar[bool] = True
+    _only_corrects_gradients: ClassVar[bool] = True
 
     alpha: Positive = 0.1
     """Strength α of the dynamic regularizer."""

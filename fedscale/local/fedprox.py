@@ -14,6 +14,7 @@ class FedProx(Local):
     """FedProx: add `mu` × (parameters − the round's initial parameters) to each gradient."""
 
     key: ClassVar[str] = "fedprox"
+    _only_corrects_gradients: ClassVar[bool] = True
 
     mu: NotNegative = 0.01
     """Strength μ of the proximal term."""

@@ -82,6 +82,21 @@ class Optimizer(Part):
         return False
 
     @property
+    def _builds_torch_optimizer(self) -> bool:
+        """Whether each client gets an instance of a `torch.optim.Optimizer`."""
+        return False
+
+    @property
+    def _takes_model(self) -> bool:
+        """Whether the user's function builds that instance from a module, not from parameters."""
+        return False
+
+    @property
+    def _has_own_groups(self) -> bool:
+        """Whether the user's code builds the optimizer, and may form parameter groups."""
+        return False
+
+    @property
     def _group_options(self) -> dict[str, Any]:
         """The options that a scheduler finds in a parameter group, under PyTorch's names."""
         return {"weight_decay": self.weight_decay}

@@ -1,34 +1,29 @@
-"""Local training on the plain path: real modules, `loss.backward()` and `torch.optim`.
+"""The steps of the plain path: real modules, `loss.backward()` and `torch.optim`.
 
-This is the reference that the faster, batched loop in `_batched.py` must agree with.
-`PlainTraining` runs the loop over clients and steps. A `_Client` holds the module and the optimizer
-of one client, and takes that client's steps.
-
-Weights and optimizer state are passed as a `Payload`: a dict of tensors with one row per client.
+This is the reference that the other steps must agree with. A `_Client` holds the module and the
+optimizer of one client.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from contextlib import ExitStack
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from functools import partial
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from fedscale.core.part import overrides_hook
 from fedscale.core.payload import BUFFERS, Outputs, Payload
 from fedscale.local import custom_loss, lean_optimizers
-from fedscale.local.batch_loading import BatchLoader
-from fedscale.local.batched import select_clients
-from fedscale.local.batching import BatchSchedule
 from fedscale.local.custom_loss import CustomLoss
-from fedscale.local.optimizers import SGD, Adam, AdamW, Optimizer
-from fedscale.local.torch_steps import ClientOptimizer, TorchSteps, parameter_groups
+from fedscale.local.group_schedules import GroupSchedule
+from fedscale.local.loop import Steps, Tile, Training
+from fedscale.local.optimizers import SGD, Adam, AdamW
+from fedscale.local.torch_steps import ClientOptimizer, parameter_groups
 from fedscale.models.client_module import ClientModule
 from fedscale.models.group_loss import GroupLoss
+from fedscale.models.learner import Batch
 from fedscale.models.memory import retry_with_smaller_passes
 from fedscale.models.plain_path import PlainPath, dropout_seeds
 
@@ -40,158 +35,72 @@ out of the parameter's bias correction, so the count is needed to resume in a la
 """
 
 
-@dataclass(frozen=True)
-class PlainTraining:
-    """One round of local training.
+class PlainSteps(Steps):
+    """Trains each client on an `nn.Module` that `path` lends it."""
 
-    Attributes:
-        path: lends each client an `nn.Module`, and runs its forward and backward passes.
-        schedule: yields each step's concatenated sample indices and the clients' batch sizes.
-        load_batch: returns the inputs and targets for such indices and batch sizes.
-        optimizer: the update rule and its settings, not a `torch.optim.Optimizer`.
-        rates: the learning rate of each trained parameter, by name.
-        correct: modifies the gradients at each step, as in FedProx.
-        loss: replaces the task's loss.
-        max_samples_per_pass: limits a forward pass.
-        in_lockstep: whether all clients take each step together, because a custom `correct` may
-            expect the rows of all of them. Otherwise each finishes before the next one starts.
-        torch_steps: builds each client's optimizer, if the run has one of `torch.optim`.
-    """
+    def __init__(self, training: Training, group: Tile, path: PlainPath, in_lockstep: bool) -> None:
+        """Prepare a round. With `in_lockstep`, all clients take each step together."""
+        self.training = training
+        self.path = path
+        num_clients = len(group.rows)
+        self.tile_size = num_clients if in_lockstep else 1
+        self._clients: list[_Client] = []
+        if type(training.optimizer) in (Adam, AdamW) and SKIPPED not in group.optimizer_state:
+            shape = num_clients, len(training.rates)
+            group.optimizer_state[SKIPPED] = torch.zeros(shape, dtype=torch.int64)
 
-    path: PlainPath
-    schedule: BatchSchedule
-    load_batch: BatchLoader
-    optimizer: Optimizer
-    rates: Mapping[str, float]
-    correct: Callable[..., Mapping[str, Tensor]] | None
-    loss: CustomLoss | GroupLoss | None
-    max_samples_per_pass: int | None
-    in_lockstep: bool
-    torch_steps: TorchSteps | None = None
-
-    def run(
-        self,
-        state: Payload,
-        optimizer_state: Payload,
-        correction_args: Mapping[str, Payload | Tensor],
-        previous_steps: Tensor,
-    ) -> Tensor:
-        """Update `state` and `optimizer_state` in place; return the sum of each client's losses.
-
-        Every tensor in the arguments has one row per client. The rows are sorted by decreasing
-        number of steps in this round, as in the schedule.
-
-        Args:
-            state: the parameters, the buffers and any other state of the clients.
-            optimizer_state: for a parameter NAME, `b.NAME` is SGD's momentum buffer, and `m.NAME`
-                and `v.NAME` are Adam's first and second moments.
-            correction_args: the keyword arguments of `correct`.
-            previous_steps: the number of optimizer steps before this round.
-        """
-        # `batches[step][row]` has the sample indices of one client's mini-batch. A step lists only
-        # the clients that have not finished. If three clients take 2, 1 and 0 steps, for example,
-        # `batches[0]` has rows 0 and 1, and `batches[1]` has only row 0.
-        batches = [
-            np.split(indices, np.cumsum(batch_sizes[:-1])) for indices, batch_sizes in self.schedule
-        ]
-        num_clients = len(previous_steps)
-        num_with_steps = len(batches[0]) if batches else 0
-        loss_sums = torch.zeros(num_clients, device=self.path.learner.device)
-        if type(self.optimizer) in (Adam, AdamW) and SKIPPED not in optimizer_state:
-            optimizer_state[SKIPPED] = torch.zeros(num_clients, len(self.rates), dtype=torch.int64)
+    @contextmanager
+    def open(self, tile: Tile) -> Iterator[None]:
+        """Load the clients into modules, and finally copy the modules' tensors back."""
         trained_and_buffers = {
             name: value
-            for name, value in state.items()
-            if name in self.rates or name.startswith(BUFFERS)
+            for name, value in tile.state.items()
+            if name in self.training.rates or name.startswith(BUFFERS)
         }
-        client_seeds = dropout_seeds(state)
+        with ExitStack() as stack:
+            for row in range(len(tile.rows)):
+                module = stack.enter_context(self.path.open(tile.state, row))
+                self._clients.append(
+                    _Client(self.training, self.path, tile.at(row, row + 1), module)
+                )
+            yield
+            for row, client in enumerate(self._clients):
+                client.module.store(trained_and_buffers, row)
+                if client.user_optimizer:
+                    client.user_optimizer.store()
+        self._clients = []
 
-        # A group takes its steps together. It has either all clients that train, or a single one.
-        group_size = max(1, num_with_steps) if self.in_lockstep else 1
-        # Training seeds the global random generators, and this context restores them afterwards.
-        with self.path.keeping_generators():
-            for first_row in range(0, num_with_steps, group_size):
-                with ExitStack() as stack:
-                    group = [
-                        _Client(
-                            training=self,
-                            row=row,
-                            # `open` lends a module that has the weights of this row of `state`.
-                            module=stack.enter_context(self.path.open(state, row)),
-                            state=state.at(slice(row, row + 1)),
-                            optimizer_state=optimizer_state.at(slice(row, row + 1)),
-                            previous_steps=int(previous_steps[row]),
-                        )
-                        for row in range(first_row, first_row + group_size)
-                    ]
-                    self._train_group(
-                        group,
-                        batches,
-                        client_seeds,
-                        correction_args,
-                        loss_sums,
-                        trained_and_buffers,
-                    )
-        return loss_sums
+    def step(self, clients: Tile, batch: Batch, number: int) -> Tensor:
+        """Run each client's backward pass, correct all gradients, and step each optimizer."""
+        unfinished = self._clients[: len(clients.rows)]
+        inputs = batch.inputs.split_with_sizes(batch.counts)
+        labels = batch.labels.split_with_sizes(batch.counts)
+        losses = [
+            client.backward(x, y, seed=client.first_seed + number - 1)
+            for client, x, y in zip(unfinished, inputs, labels, strict=True)
+        ]
+        if self.training.correct:
+            self._correct(unfinished, clients)
+        for client in unfinished:
+            if self.training.schedule:
+                client.move_to(self.training.position(client.row, number))
+            client.step(partial(self._evaluate_again, client))
+        return torch.stack(losses)
 
-    def _train_group(
-        self,
-        group: list[_Client],
-        batches: list[list[np.ndarray]],
-        client_seeds: list[int],
-        correction_args: Mapping[str, Payload | Tensor],
-        loss_sums: Tensor,
-        trained_and_buffers: Mapping[str, Tensor],
-    ) -> None:
-        """Take all steps of a group of clients whose rows are consecutive.
-
-        Each client adds its losses to its row of `loss_sums`, and finally copies its module's
-        tensors to its row of `trained_and_buffers`.
-        """
-        first_row = group[0].row
-        for step, batch_by_row in enumerate(batches):
-            # The clients from this row on have already taken all their steps.
-            first_finished_row = len(batch_by_row)
-            if first_finished_row <= first_row:
-                break
-            unfinished = group[: first_finished_row - first_row]
-            for client in unfinished:
-                row = client.row
-                sample_indices = batch_by_row[row]
-                # `load_batch` augments each row's samples with that row's random generator. The
-                # earlier rows therefore get a batch size of 0, as in [0, 0, 32] for row 2.
-                batch_sizes = [0] * row + [len(sample_indices)]
-                x, y = self.load_batch(sample_indices, batch_sizes)
-                loss_sums[row] += client.backward(x, y, seed=client_seeds[row] + step)
-            if self.correct:
-                rows = slice(first_row, first_row + len(unfinished))
-                self._correct(unfinished, correction_args, rows)
-            for client in unfinished:
-                client.step(partial(self._evaluate_again, client, correction_args))
-        for client in group:
-            client.module.store(trained_and_buffers, client.row)
-            if client.user_optimizer:
-                client.user_optimizer.store()
-
-    def _evaluate_again(
-        self, client: _Client, correction_args: Mapping[str, Payload | Tensor]
-    ) -> Tensor:
+    def _evaluate_again(self, client: _Client) -> Tensor:
         """Recompute a client's corrected gradients on its current mini-batch; return the loss."""
         loss = client.backward(*client.batch)
-        if self.correct:
-            self._correct([client], correction_args, slice(client.row, client.row + 1))
+        if self.training.correct:
+            self._correct([client], client.tile)
         return loss
 
     @torch.no_grad()
-    def _correct(
-        self, clients: list[_Client], correction_args: Mapping[str, Payload | Tensor], rows: slice
-    ) -> None:
-        """Apply `correct` to the gradients of `clients`, with their `rows` of its arguments."""
-        assert self.correct is not None
-        arguments = {name: select_clients(value, rows) for name, value in correction_args.items()}
+    def _correct(self, clients: list[_Client], tile: Tile) -> None:
+        """Apply `correct` to the gradients of `clients`, whose rows are `tile`."""
+        assert self.training.correct is not None
         grads = _concatenated([batched_gradients(client.parameters) for client in clients])
         params = _concatenated([batched_parameters(client.parameters) for client in clients])
-        corrected = self.correct(grads, params, **arguments)
+        corrected = self.training.correct(grads, params, **tile.own_correction_args())
         for index, client in enumerate(clients):
             for name, parameter in client.parameters.items():
                 grad = corrected[name][index]
@@ -208,8 +117,8 @@ class _Client:
     between, a gradient correction may read `parameters`, and replace their gradients.
 
     Attributes:
-        row: the client's row in the arguments of `PlainTraining.run`.
-        state, optimizer_state: views of that row, with a leading dimension of size 1.
+        tile: views of the client's tensors, with a leading dimension of size 1.
+        first_seed: the seed of the random draws in the round's first step.
         step_count: the number of optimizer steps so far, including those of earlier rounds.
         update_rule: fedscale's `Optimizer`, with its hyperparameters.
         torch_optimizer: the equivalent `torch.optim.Optimizer`, or None if there is none.
@@ -221,28 +130,44 @@ class _Client:
     loss: Tensor
 
     def __init__(
-        self,
-        training: PlainTraining,
-        row: int,
-        module: ClientModule,
-        state: Payload,
-        optimizer_state: Payload,
-        previous_steps: int,
+        self, training: Training, path: PlainPath, tile: Tile, module: ClientModule
     ) -> None:
         self.training = training
-        self.row = row
+        self.path = path
+        self.tile = tile
         self.module = module
-        self.state = state
-        self.optimizer_state = optimizer_state
-        self.step_count = previous_steps
+        self.row = tile.rows.start
+        self.optimizer_state = tile.optimizer_state
+        self.step_count = int(tile.previous_steps)
+        (self.first_seed,) = dropout_seeds(tile.state)
         self.update_rule = training.optimizer
         self.parameters = {name: module.parameters[name] for name in training.rates}
+        self.rates = training.rates
         self.torch_optimizer = self._build_torch_optimizer()
+        if training.schedule:
+            self._groups = GroupSchedule(
+                training.schedule, parameter_groups(self.parameters, self.rates)
+            )
         self.user_optimizer: ClientOptimizer | None = None
         if training.torch_steps:
             self.user_optimizer = ClientOptimizer(
-                training.torch_steps, row, self.parameters, optimizer_state, previous_steps
+                training.torch_steps,
+                self.row,
+                self.parameters,
+                self.optimizer_state,
+                self.step_count,
+                module.module,
             )
+
+    def move_to(self, position: int) -> None:
+        """Take the rates and momenta of a position in the round's schedule."""
+        assert self.training.schedule is not None
+        if self.user_optimizer:
+            self.user_optimizer.move_to(position)
+        elif self.torch_optimizer:
+            self._groups.apply(self.torch_optimizer, position)
+        else:
+            self.rates = self.training.schedule.rates(list(self.rates), position)
 
     def _build_torch_optimizer(self) -> torch.optim.Optimizer | None:
         """Return the equivalent in `torch.optim`, if any. It updates `optimizer_state` in place."""
@@ -293,7 +218,7 @@ class _Client:
     def backward(self, x: Tensor, y: Tensor, seed: int) -> Tensor:
         """Compute and clip the gradients of a mini-batch, and return its mean loss."""
         training = self.training
-        path = training.path
+        path = self.path
         device = path.learner.device
         x = x.to(device)
         y = y.to(device)
@@ -349,9 +274,9 @@ class _Client:
         with torch.no_grad():
             for name in loss.models:
                 # The state has each model's weights under a prefix, which `inside` strips.
-                weights = self.state.inside(f"{custom_loss.MODELS}.{name}")
+                weights = self.tile.state.inside(f"{custom_loss.MODELS}.{name}")
                 # `stacked` has a leading client dimension of size 1, which the next line removes.
-                stacked = self.training.path.stacked_outputs(weights, [x], training=False)
+                stacked = self.path.stacked_outputs(weights, [x], training=False)
                 references[name] = custom_loss.unbind(stacked)[0]
         losses = loss.function(outputs, y, **references)
         # `_checked` returns `losses`, or raises an error unless there is one per sample.
@@ -414,7 +339,7 @@ class _Client:
         # `decayed` adds the weight decay term.
         grads = self.update_rule.decayed(params, batched_gradients(self.parameters))
         self.update_rule._update_in_place(
-            params, grads, self.optimizer_state, self.training.rates, self.step_count
+            params, grads, self.optimizer_state, self.rates, self.step_count
         )
         for value, backup in zip(unused_tensors, backups, strict=True):
             value.copy_(backup)

@@ -6,7 +6,7 @@ probability 1 / k. It thus takes as many steps as without privacy, on as many sa
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -69,16 +69,18 @@ class PoissonSchedule(BatchSchedule):
         self.largest = int(sizes.max(initial=0))
 
         clients = zip(rows, self.sampling.rates, self.steps, generators, strict=True)
-        self._batches = [_draw_batches(*client) for client in clients]
-        self.drawn = np.array([sum(map(len, batches)) for batches in self._batches])
+        by_client = [_draw_batches(*client) for client in clients]
+        self.drawn = np.array([sum(map(len, batches)) for batches in by_client])
         self.samples = int(self.drawn.sum())
+        batches = [batch for own_batches in by_client for batch in own_batches]
+        self._shuffled = np.concatenate([np.empty(0, np.int64), *batches])
+        self._batch_sizes = np.fromiter(map(len, batches), np.int64, len(batches))
 
-    def __iter__(self) -> Iterator[tuple[np.ndarray, list[int]]]:
-        """Yield (sample indices, batch size per client) for each step, as `BatchSchedule` does."""
-        for step in range(self.steps.max(initial=0)):
-            unfinished = self.order[: np.count_nonzero(self.steps > step)]
-            batches = [self._batches[client][step] for client in unfinished]
-            yield np.concatenate(batches), [len(batch) for batch in batches]
+    def _locate(self, clients: np.ndarray, steps: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        first_batches = self.steps.cumsum() - self.steps
+        batches = first_batches[clients] + steps
+        starts = self._batch_sizes.cumsum() - self._batch_sizes
+        return starts[batches], self._batch_sizes[batches]
 
 
 def _draw_batches(

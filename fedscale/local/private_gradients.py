@@ -3,6 +3,8 @@
 A learner already keeps its clients' gradients apart. Any learner therefore yields per-sample
 gradients if each sample is passed to it as a client of its own. There are two shortcuts:
 `GhostClipping` for the models whose layers it knows, and `VmapClipping` for most other modules.
+
+Opacus's own hooks need one real module per client, which prompts and batched clients do not have.
 """
 
 from __future__ import annotations
@@ -21,12 +23,15 @@ from fedscale.core.containers.mappings import without
 from fedscale.core.containers.slicing import batch_slices
 from fedscale.core.part import Clients
 from fedscale.core.payload import BUFFERS, DRAWS, Payload, per_client
+from fedscale.local import custom_loss
+from fedscale.local.criterion import Criterion
 from fedscale.local.poisson import PoissonSchedule
 from fedscale.models.client_axis import count_clients
 from fedscale.models.dp_sgd.ghost_clipping import GhostClipping
 from fedscale.models.dp_sgd.vmap_clipping import choose_vmap
 from fedscale.models.fast.fused_sgd import clipping_factors
-from fedscale.models.full.stacked import Stacked
+from fedscale.models.full.stacked import Stacked, fast_passes
+from fedscale.models.group_loss import GroupLoss
 from fedscale.models.inspection.spectral_norm import iterate_singular_vectors
 from fedscale.models.learner import Batch
 from fedscale.models.memory import pass_size, retry_with_smaller_passes
@@ -43,10 +48,17 @@ class PrivateGradients:
     All sequences have one item per client that trains, in the order of the schedule.
     """
 
-    def __init__(self, clients: Clients, schedule: PoissonSchedule, names: Sequence[str]) -> None:
+    def __init__(
+        self,
+        clients: Clients,
+        schedule: PoissonSchedule,
+        names: Sequence[str],
+        criterion: Criterion | None = None,
+    ) -> None:
         """Prepare the gradients of the parameters `names`; any others are frozen."""
         run: Any = clients.run
         self.names = names
+        self.criterion = criterion
         self.learner: Any = clients.model
         self.clip_norm: float = run.privacy.clip
         order = schedule.order[: np.count_nonzero(schedule.steps)]
@@ -72,13 +84,15 @@ class PrivateGradients:
         is_large = gradient_values >= MIN_GHOST_VALUES
         ghost_clipping = GhostClipping.of(self.learner, params) if is_large else None
         self.shortcut = ghost_clipping or choose_vmap(self.learner, run, is_large)
+        if self.shortcut and criterion:
+            self.shortcut.summed_loss = criterion.sum_of_samples
 
     def __call__(self, state: Payload, batch: Batch) -> tuple[Payload, Tensor]:
         """Return the noisy gradients and the losses of the clients that have steps left.
 
         A client's losses average to the mean over the samples of its round, or NaN without any.
         """
-        _, _, batch_sizes = batch
+        batch_sizes = batch.counts
         clipped_sums = partial(self._clipped_sums, state, batch, self._dropout_seeds(batch_sizes))
         grads, loss_sums = retry_with_smaller_passes(clipped_sums, self.learner.device)
         self._add_noise(grads, len(batch_sizes))
@@ -101,7 +115,7 @@ class PrivateGradients:
         self, state: Payload, batch: Batch, dropout_seeds: Tensor | None
     ) -> tuple[Payload, Tensor]:
         """Return each client's sum of clipped per-sample gradients, and its sum of losses."""
-        _, _, batch_sizes = batch
+        batch_sizes = batch.counts
         sums = Payload({name: state[name].new_zeros(state[name].shape) for name in self.names})
         loss_sums = torch.zeros(len(batch_sizes), device=self.learner.device)
         add = self._add_by_shortcut if self.shortcut else self._add_by_copies
@@ -127,15 +141,24 @@ class PrivateGradients:
             copies = Payload({name: rows.index_select(0, owners) for name, rows in models.items()})
             if dropout_seeds is not None:
                 copies[DRAWS] = dropout_seeds[samples].clone()
-            grads, losses = self.learner.gradients(
-                copies, inputs[samples], labels[samples], [1] * len(owners), pad=1
-            )
+            grads, losses = self._sample_gradients(copies, inputs[samples], labels[samples])
             grads = {name: grad for name, grad in grads.items() if name in sums}
             factors = clipping_factors(grads.values(), self.clip_norm)
             for name, grad in grads.items():
                 sums[name].index_add_(0, owners, grad.mul_(per_client(factors, grad)))
             loss_sums.index_add_(0, owners, losses.float())
             del copies, grads  # Free the memory for the next call.
+
+    def _sample_gradients(self, copies: Payload, x: Tensor, y: Tensor) -> tuple[Any, Tensor]:
+        """Return the gradients and the loss of each sample, which has its own row of `copies`."""
+        counts = [1] * len(y)
+        if self.criterion is None:
+            grads, losses = self.learner.gradients(copies, x, y, counts, pad=1)
+            return grads, losses
+        loss = GroupLoss(self.criterion.of_clients, places=range(len(y)))
+        if passes := fast_passes(self.learner):
+            return passes.gradients(copies, x, y, counts, loss=loss)
+        return custom_loss.gradients(self.learner, loss, copies, x, y, counts)
 
     def _copies_per_call(self, models: Payload) -> int:
         if self.is_copy_costly:

@@ -33,6 +33,7 @@ class Scaffold(Local):
     # These two attributes reject runs with differential privacy, and asynchronous runs.
     _privacy_conflict: ClassVar[str] = "sends unprotected control variates"
     _synchronous_only: ClassVar[bool] = True
+    _only_corrects_gradients: ClassVar[bool] = True
 
     def initial(self, clients: Clients) -> Payload:
         """Initialize the local and global control variates to zero."""

@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Set
 from functools import lru_cache, partial
 from inspect import Parameter
+from itertools import compress
+from operator import not_
 from types import FunctionType
 from typing import Any, ClassVar
 
@@ -24,6 +26,7 @@ from fedscale.tasks.metrics.options import option_types
 PREFIX = "torch.optim:"
 _SWITCHES = ("capturable", "differentiable", "maximize")
 """These options are recorded only if they are set, because PyTorch's versions differ in them."""
+_MODEL_NAMES = ("model", "module", "net", "network")
 
 
 class TorchOptimizer(CallableComponent, Optimizer):
@@ -43,17 +46,50 @@ class TorchOptimizer(CallableComponent, Optimizer):
             options["weight_decay"] = self.weight_decay
         return options
 
-    def _build(self, groups: list[dict[str, Any]]) -> torch.optim.Optimizer:
-        """Return the optimizer for parameter groups that each have their learning rate."""
+    def _build(
+        self, groups: list[dict[str, Any]], model: torch.nn.Module | None = None
+    ) -> torch.optim.Optimizer:
+        """Return the optimizer for parameter groups that each have their learning rate.
+
+        A function that takes the model gets `model`, or else a trial module with these parameters.
+        """
         first, *others = groups
         is_plain_list = not others and first.keys() == {"params", "lr"}
-        params = first["params"] if is_plain_list else groups
-        optimizer: torch.optim.Optimizer = self.source[0](params, lr=first["lr"], **self.options)
+        if not self._takes_model:
+            params = first["params"] if is_plain_list else groups
+            return self._call(params, first["lr"])
+        if not is_plain_list:
+            raise ValueError(
+                f"{self.as_setting} takes the model and forms the parameter groups, but this "
+                "method forms its own; let the function take parameters instead"
+            )
+        if model is None:
+            return torch_trials.on_trial_module(
+                partial(self._call, lr=first["lr"]), first["params"]
+            )
+        optimizer = self._call(model, first["lr"])
+        _keep_only(optimizer, first["params"])
         return optimizer
+
+    def _call(self, first_argument: Any, lr: float) -> torch.optim.Optimizer:
+        optimizer: torch.optim.Optimizer = self.source[0](first_argument, lr=lr, **self.options)
+        return optimizer
+
+    @property
+    def _builds_torch_optimizer(self) -> bool:
+        return True
+
+    @property
+    def _takes_model(self) -> bool:
+        return _takes_model(self.source[0])
 
     @property
     def _is_from_pytorch(self) -> bool:
         return self.origin is not None and self.origin.installed
+
+    @property
+    def _has_own_groups(self) -> bool:
+        return not self._is_from_pytorch
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         if not self._is_from_pytorch:  # A configuration pickles a user's class with its code.
@@ -78,6 +114,8 @@ class TorchOptimizer(CallableComponent, Optimizer):
     @property
     def offers(self) -> Set[str]:
         """The tags of the built-in SGD for `torch.optim.SGD`, and none for other optimizers."""
+        if self._has_own_groups and torch_trials.has_own_rates(self):
+            return torch_trials.SGD_TAGS  # `check` refuses the methods that need them.
         sgd = self._equivalent_sgd
         return sgd.offers if sgd else frozenset()
 
@@ -109,6 +147,17 @@ class TorchOptimizer(CallableComponent, Optimizer):
             raise ConfigError(
                 f"{self.as_setting}: this optimizer has no weight decay; set "
                 "optimizer.weight_decay=0"
+            )
+        methods = [part for part in run.parts if part.needs & torch_trials.SGD_TAGS]
+        if methods and torch_trials.has_own_rates(self):
+            raise ConfigError(
+                f"{self.as_setting}: a parameter group has its own learning rate, but "
+                f"{methods[0].as_setting} divides all changes by local.lr; use lr in every group"
+            )
+        if self._takes_model and not run.backbone._has_plain_path:
+            raise ConfigError(
+                f"{self.as_setting}: this function takes the model, but {run.backbone.as_setting} "
+                "is trained without a module; let the function take parameters instead"
             )
         if self._takes_closure and (conflict := self._closure_conflict(run)):
             raise ConfigError(f"{self.as_setting}: its step() needs a closure, {conflict}")
@@ -143,6 +192,25 @@ def _takes(make: Callable[..., Any], name: str) -> bool:
     declared = parameters(make)
     has_kwargs = any(each.kind is Parameter.VAR_KEYWORD for each in declared.values())
     return name in declared or (has_kwargs and name == "lr")
+
+
+@lru_cache(maxsize=256)
+def _takes_model(make: Callable[..., Any]) -> bool:
+    """Return whether the name or the annotation of the first parameter says that it is a module."""
+    first, *_ = parameters(make).values()
+    annotation = getattr(first.annotation, "__name__", str(first.annotation))
+    return first.name in _MODEL_NAMES or annotation.rpartition(".")[2] == "Module"
+
+
+def _keep_only(optimizer: torch.optim.Optimizer, trained: list[torch.Tensor]) -> None:
+    """Remove the parameters that the method leaves fixed, such as a body while a head trains."""
+    trained_ids = set(map(id, trained))
+    for group in optimizer.param_groups:
+        kept = [id(parameter) in trained_ids for parameter in group["params"]]
+        for parameter in compress(group["params"], map(not_, kept)):
+            optimizer.state.pop(parameter, None)
+        for key in group.keys() & {"params", "param_names"}:
+            group[key] = list(compress(group[key], kept))
 
 
 def _item_names(name: str, count: int) -> tuple[str, ...]:

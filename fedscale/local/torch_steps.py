@@ -15,8 +15,11 @@ from torch import Tensor, nn
 
 from fedscale.core.payload import Payload
 from fedscale.local import torch_trials
+from fedscale.local.group_schedules import GroupSchedule, RoundSchedule
 from fedscale.local.torch_optimizers import TorchOptimizer
 from fedscale.local.torch_trials import Path
+from fedscale.models.client_axis import count_clients
+from fedscale.models.plain_path import PlainPath
 from fedscale.models.seeding import seed_all_generators
 
 _ABSENT = 0
@@ -42,12 +45,18 @@ class TorchSteps:
         settings: builds the optimizer.
         rates: the learning rate of each trained parameter, by name.
         seeds: each row's seed for an optimizer that draws random numbers.
+        schedule: the round's rates and momenta.
         examples: a tensor like each value of the state, by name; empty if no state is kept.
     """
 
     def __init__(
-        self, settings: TorchOptimizer, rates: Mapping[str, float], seeds: Sequence[int]
+        self,
+        settings: TorchOptimizer,
+        rates: Mapping[str, float],
+        seeds: Sequence[int],
+        schedule: RoundSchedule,
     ) -> None:
+        self.schedule = schedule
         self.settings = settings
         self.rates = rates
         self.seeds = seeds
@@ -55,13 +64,31 @@ class TorchSteps:
         self.paths: dict[str, Path] = {}
         self.keeps_state = False
 
-    def keep_state(self, params: Payload, optimizer_state: Payload) -> None:
-        """Add to `optimizer_state` the entries that it lacks for the clients' state."""
+    def keep_state(self, params: Payload, optimizer_state: Payload, path: PlainPath | None) -> None:
+        """Add to `optimizer_state` the entries that it lacks for the clients' state.
+
+        `path` lends a module to a function that takes the model.
+        """
         self.keeps_state = True
-        copies = {name: nn.Parameter(rows[0].clone()) for name, rows in params.items()}
-        optimizer = self.settings._build(parameter_groups(copies, self.rates))
+        num_clients = count_clients(params)
+        if not (path and self.settings._takes_model):
+            copies = {name: nn.Parameter(params[name][0].clone()) for name in self.rates}
+            self._add_entries(copies, None, optimizer_state, num_clients)
+            return
+        with path.open(params, 0) as client:
+            own = {name: client.parameters[name] for name in self.rates}
+            self._add_entries(own, client.module, optimizer_state, num_clients)
+            client.module.zero_grad()
+
+    def _add_entries(
+        self,
+        copies: Mapping[str, Tensor],
+        model: nn.Module | None,
+        optimizer_state: Payload,
+        num_clients: int,
+    ) -> None:
+        optimizer = self.settings._build(parameter_groups(copies, self.rates), model)
         torch_trials.take_steps(optimizer, _TRIAL_STEPS, self.settings._takes_closure)
-        num_clients = len(next(iter(params.values())))
         for name, (path, value) in self.named_leaves(optimizer, copies).items():
             is_tensor = isinstance(value, Tensor)
             example = value if is_tensor else torch.zeros((), dtype=torch.float64)
@@ -104,6 +131,7 @@ class ClientOptimizer:
         parameters: Mapping[str, Tensor],
         optimizer_state: Payload,
         previous_steps: int,
+        model: nn.Module | None = None,
     ) -> None:
         """Build the optimizer. `optimizer_state` has views of the client's row."""
         self._steps = steps
@@ -112,9 +140,16 @@ class ClientOptimizer:
         self._seed = steps.seeds[row] + previous_steps
         self._device = next(iter(parameters.values())).device
         self._seed_generators()
-        self._optimizer = steps.settings._build(parameter_groups(parameters, steps.rates))
+        groups = parameter_groups(parameters, steps.rates)
+        self._schedule = GroupSchedule(steps.schedule, groups, model)
+        self._optimizer = steps.settings._build(groups, model)
         if previous_steps and steps.keeps_state:
             self._load()
+        self.move_to(position=0)
+
+    def move_to(self, position: int) -> None:
+        """Take the rates and momenta of a position in the round's schedule."""
+        self._schedule.apply(self._optimizer, position)
 
     def _seed_generators(self) -> None:
         if not self._steps.settings._is_from_pytorch:  # A user's optimizer may add noise.

@@ -6,8 +6,10 @@ optimizer keeps. `settings` is always the `TorchOptimizer` that builds the optim
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+import weakref
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any
 
@@ -16,10 +18,36 @@ from fedscale.core.part import ConfigError
 
 Path = tuple[Any, ...]
 """The keys that lead to a value in an optimizer's `state_dict`."""
+Shapes = tuple[tuple[int, ...], ...]
+GroupOptions = dict[str, Any]
+"""Those options of a parameter group that a schedule may set: `lr`, `momentum` and `betas`."""
+
+SGD_TAGS = frozenset({"plain steps", "mean gradients"})
+"""What the methods need that divide a parameter's change by the learning rate."""
 
 _RATE = 0.01
+_OTHER_RATE = 0.0137
+"""A group with a fixed rate cannot match both rates."""
+_MATRIX: Shapes = ((2, 3),)
+_NETWORK: Shapes = ((2, 2, 3, 3), (2,), (3, 2), (3,), (2, 3), (2,))
+"""A user's function may group the parameters by their shapes or positions."""
 _STEPS_AFTER_RESUMING = 12
 """Some optimizers act only every few steps, as Lookahead does."""
+
+
+@dataclass(frozen=True)
+class Layout:
+    """What decides the parameter groups that the user's optimizer forms.
+
+    Attributes:
+        groups: the rate and the parameters' shapes of each group that it is given.
+        names: the names of a model's parameters, if its function takes the model.
+        model: that model, which a cache of layouts must not keep alive.
+    """
+
+    groups: tuple[tuple[float, Shapes], ...]
+    names: tuple[str, ...] = ()
+    model: weakref.ref[torch.nn.Module] | None = field(default=None, compare=False)
 
 
 @contextmanager
@@ -35,7 +63,7 @@ def fixed_generators(device: torch.device | None = None) -> Iterator[None]:
 
 def take_steps(optimizer: torch.optim.Optimizer, count: int, with_closure: bool) -> None:
     """Take steps on a smooth loss. They need no backward pass, which a run would count."""
-    tensors = [tensor for group in optimizer.param_groups for tensor in group["params"]]
+    tensors = _weights(optimizer)
 
     def closure() -> Any:
         for tensor in tensors:
@@ -51,19 +79,28 @@ def take_steps(optimizer: torch.optim.Optimizer, count: int, with_closure: bool)
                 optimizer.step()
 
 
-def _build(settings: Any, start: torch.Tensor | None = None) -> torch.optim.Optimizer:
-    weight = torch.linspace(-1, 0.5, 6).view(2, 3) if start is None else start.detach().clone()
+def on_trial_module(
+    make: Callable[[torch.nn.Module], torch.optim.Optimizer], params: Sequence[torch.Tensor]
+) -> torch.optim.Optimizer:
+    """Call a function that takes the model, before the run has built one."""
+    from fedscale.local import trial_modules  # This imports torch.
+
+    try:
+        return make(trial_modules.Plain(params))
+    except AttributeError, TypeError:  # The function addresses a layer, as in `model.fc`.
+        return make(trial_modules.WithAnyLayer(params))
+
+
+def _build(settings: Any) -> torch.optim.Optimizer:
+    weight = torch.linspace(-1, 0.5, 6).view(2, 3)
     optimizer = settings._build([{"params": [torch.nn.Parameter(weight)], "lr": _RATE}])
     if not isinstance(optimizer, torch.optim.Optimizer):
         raise TypeError(f"it returned {type(optimizer).__name__}, not a torch.optim.Optimizer")
     return optimizer
 
 
-def _weight(optimizer: torch.optim.Optimizer) -> torch.Tensor:
-    weight: torch.Tensor = next(
-        each for group in optimizer.param_groups for each in group["params"]
-    )
-    return weight
+def _weights(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
+    return [each for group in optimizer.param_groups for each in group["params"]]
 
 
 @lru_cache(maxsize=1024)
@@ -101,34 +138,99 @@ def can_resume(settings: Any, with_groups: bool) -> bool:
         if not all(map(is_storable, leaves.values())):
             return False
         kept = {path: leaves[path] for path in leaves if with_groups or path[0] == "state"}
-        resumed = _build(settings, _weight(original))
+        resumed = _build(settings)
+        for new, old in zip(_weights(resumed), _weights(original), strict=True):
+            new.data.copy_(old.data)
         load_leaves(resumed, kept)
         for optimizer in (original, resumed):
             take_steps(optimizer, _STEPS_AFTER_RESUMING, with_closure)
     except Exception:  # A custom `state_dict` may have any form.
         return False
-    return torch.equal(_weight(original), _weight(resumed))
+    return all(map(torch.equal, _weights(original), _weights(resumed)))
 
 
 @lru_cache(maxsize=1024)
 @with_float32_default
 def sgd_options(settings: Any) -> dict[str, Any] | None:
     """Return `momentum` and `nesterov` if all parameters get ordinary SGD at the given rate."""
-    # A user's function may group the parameters by their shapes or positions.
-    shapes = [(2, 2, 3, 3), (2,), (3, 2), (3,), (2, 3), (2,)]
-    params = [torch.nn.Parameter(torch.zeros(shape)) for shape in shapes]
     try:
-        with fixed_generators():
-            optimizer = settings._build([{"params": params, "lr": _RATE}])
+        optimizer = build_for(settings, Layout(((_RATE, _NETWORK),)))
     except Exception:  # If this matters, `needs_closure` reports it.
         return None
-    if type(optimizer) is not torch.optim.SGD:
+    if type(optimizer) is not torch.optim.SGD or has_own_rates(settings):
         return None
     options = {name: optimizer.param_groups[0][name] for name in ("momentum", "nesterov")}
-    expected = {**options, "lr": _RATE, "dampening": 0, "maximize": False}
+    expected = {**options, "dampening": 0, "maximize": False}
     groups = optimizer.param_groups
     is_ordinary = all(group[name] == expected[name] for group in groups for name in expected)
     return options if is_ordinary and options["momentum"] < 1 else None
+
+
+@with_float32_default
+def build_for(settings: Any, layout: Layout) -> torch.optim.Optimizer:
+    """Return an optimizer that is never stepped, for a model or for parameters without memory."""
+    model = layout.model() if layout.model else None
+    zero = torch.zeros((), device="cpu")
+    groups = [
+        {"params": [torch.nn.Parameter(zero.expand(shape)) for shape in shapes], "lr": lr}
+        for lr, shapes in layout.groups
+    ]
+    with fixed_generators():
+        optimizer: torch.optim.Optimizer = settings._build(groups, model)
+    return optimizer
+
+
+def group_options(optimizer: torch.optim.Optimizer) -> list[GroupOptions]:
+    """Return the current options of each parameter group."""
+    return [
+        {"lr": float(group["lr"])}
+        | {key: group[key] for key in ("momentum", "betas") if key in group}
+        for group in optimizer.param_groups
+    ]
+
+
+@lru_cache(maxsize=1024)
+def trial_shapes(settings: Any) -> Shapes:
+    """Return the parameters of a small network, or a matrix if the optimizer rejects those."""
+    try:
+        build_for(settings, Layout(((_RATE, _NETWORK),)))
+    except Exception:
+        return _MATRIX
+    return _NETWORK
+
+
+@lru_cache(maxsize=1024)
+def trial_groups(settings: Any) -> dict[float, list[GroupOptions]]:
+    """Return the optimizer's groups for two learning rates, or {} if it cannot be built."""
+    shapes = trial_shapes(settings)
+    try:
+        return {
+            lr: group_options(build_for(settings, Layout(((lr, shapes),))))
+            for lr in (_RATE, _OTHER_RATE)
+        }
+    except Exception:  # `needs_closure` reports it.
+        return {}
+
+
+@lru_cache(maxsize=1024)
+def leading_rate(settings: Any, lr: float) -> float:
+    """Return `lr` if a parameter group gets it, and otherwise the groups' highest rate."""
+    optimizer = build_for(settings, Layout(((lr, trial_shapes(settings)),)))
+    rates: list[float] = [group["lr"] for group in group_options(optimizer)]
+    return lr if lr in rates else max(rates)
+
+
+def ignores_rate(settings: Any) -> bool:
+    """Return whether no parameter group has the learning rate that is passed in."""
+    trials = trial_groups(settings)
+    return any(all(group["lr"] != lr for group in groups) for lr, groups in trials.items())
+
+
+def has_own_rates(settings: Any) -> bool:
+    """Return whether some parameter group has another learning rate than the one passed in."""
+    return any(
+        group["lr"] != lr for lr, groups in trial_groups(settings).items() for group in groups
+    )
 
 
 def is_storable(value: Any) -> bool:

@@ -43,12 +43,6 @@ class Merge(Part):
     head: Literal["mixed", "local"] = "mixed"
     """Whether classifier heads are aggregated (`mixed`) or personalized (`local`)."""
 
-    @property
-    def correction(self) -> str:
-        """A label for a bug fix that changed this built-in rule's results in its run, or ""."""
-        label: str = vars(self).get("_correction", "")  # `complete_graph.py` sets it.
-        return label
-
     def not_sent(self, step: Step) -> tuple[str, ...]:
         """Return the name prefixes of the tensors that clients do not send.
 

@@ -18,8 +18,7 @@ from torch import Tensor
 
 from fedscale.core import seeds
 from fedscale.merge import dense
-from fedscale.merge.dense import Params
-from fedscale.models.builtin.cnn import Cnn
+from fedscale.merge.dense import Cnn, Params
 from fedscale.tasks.classification import CLASSES
 
 TEMPERATURE = 4.0

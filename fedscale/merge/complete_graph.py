@@ -23,13 +23,7 @@ def labelled_merge(parts: Mapping[str, Any]) -> Merge:
     if not is_builtin_class(type(merge)):
         return merge
     is_affected = _needs_label(merge, parts["data"].clients) and _has_complete_graph(parts)
-    label = _LABEL if is_affected else ""
-    if label == vars(merge).get("_correction", ""):
-        return merge
-    labelled = merge.model_copy()
-    # A private attribute of pydantic would enter the hashes of all custom rules.
-    vars(labelled)["_correction"] = label
-    return labelled
+    return merge._with_correction(_LABEL if is_affected else "")
 
 
 def _needs_label(merge: Merge, clients: int) -> bool:

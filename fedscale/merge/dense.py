@@ -21,7 +21,9 @@ from torch import Tensor
 from fedscale.core import seeds
 from fedscale.core.payload import Payload
 from fedscale.local.optimizers import SGD, Adam
-from fedscale.models.builtin.cnn import Cnn
+from fedscale.models.builtin.convnet import initial_weights
+from fedscale.models.fast.vmap import VmapPasses
+from fedscale.models.full.stacked import Stacked, fast_passes
 from fedscale.tasks.classification import CLASSES
 
 Params = dict[str, Tensor]
@@ -43,6 +45,27 @@ MOMENTUM = 0.9
 WEIGHTS, SAMPLES, ORDER, DIRECTIONS = range(4)
 """IDs of each server epoch's independent random streams: for the generator's initial weights, its
 noise and labels, the order of the student's batches, and Co-Boosting's perturbations."""
+
+
+class Cnn:
+    """The architecture that the clients and the student share, which `learner` runs."""
+
+    dtype = torch.float32
+
+    def __init__(self, learner: Stacked) -> None:
+        self._learner = learner
+        self._passes = fast_passes(learner) or VmapPasses(learner)
+        self.device = learner.device
+        self.num_classes = learner.classes
+        self.channels, self.image_size, _ = learner._input_transform.shape
+
+    def initial(self, clients: Sequence[int], *, seed: int) -> Payload:
+        """Return the weights from which clients start if they share their initialization."""
+        return initial_weights(self._learner, clients, seed, init="shared")
+
+    def logits(self, models: Params, images: Tensor) -> Tensor:
+        """Return logits that are differentiable in the models' parameters and in the images."""
+        return self._passes.shared_logits(Payload(models), images)
 
 
 def distil(

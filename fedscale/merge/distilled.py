@@ -54,7 +54,7 @@ class Distilled(Merge):
         """Call `module.distil` with the settings that `Distilled` itself declares."""
         return Payload(
             module.distil(
-                everyone.model,
+                module.Cnn(everyone.model),
                 everyone.trained,
                 everyone.client_stats["samples"].tolist(),
                 batch=everyone.run.local.batch_size,

@@ -8,7 +8,7 @@ exact. Models are passed as a `Payload`, which is a dict of tensors with one row
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from functools import lru_cache, reduce
+from functools import cache, lru_cache, partial, reduce
 from operator import add
 from typing import Any, ClassVar
 
@@ -16,7 +16,7 @@ import numpy as np
 
 from fedscale.core.lazy import torch
 from fedscale.core.part import Clients, Near, RunSettings, Step
-from fedscale.core.payload import BUFFERS, SENT, Payload, mean_merge
+from fedscale.core.payload import BUFFERS, SENT, Payload, mean_merge, per_client
 from fedscale.merge.base import Merge
 
 LORA = "lora."
@@ -51,13 +51,17 @@ class Mean(Merge):
             # The weights are rounded to single precision, because the product of two
             # single-precision numbers is exact in double precision.
             weights = weights.astype(np.float32)
+        uploaded = cache(partial(torch.from_numpy(weights).float().to, non_blocking=True))
         for name, values in models.items():
             _check_averageable(name, values)
             dtype = torch.promote_types(values.dtype, precision)
             if name not in sums:
                 sums[name] = torch.zeros_like(values[:1], dtype=dtype)
             total = sums[name][0]  # A sum has a single row, which is updated through this view.
-            if len(weights) > SEQUENTIAL_SUM:
+            if values.is_cuda and not exact:  # A product could use TF32, and a loop is slow.
+                rows = values.to(dtype)
+                total += (rows * per_client(uploaded(values.device), rows)).sum(0)
+            elif len(weights) > SEQUENTIAL_SUM:
                 factors = torch.from_numpy(weights).to(total, non_blocking=True)
                 total += torch.tensordot(factors, values.to(dtype), 1)
             else:

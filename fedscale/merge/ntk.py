@@ -31,6 +31,7 @@ from typing import Annotated, Any, ClassVar, Literal
 import numpy as np
 from pydantic import Field
 
+from fedscale.core.keys import TRAINING_SLOTS
 from fedscale.core.lazy import F, no_grad, torch
 from fedscale.core.part import Clients, Near, Positive, RunSettings
 from fedscale.core.payload import Payload
@@ -84,7 +85,7 @@ class NTK(Merge):
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
         """Return the components that NTK-DFL does not use, which are those of local training."""
-        return ("local", "optimizer", "augment")
+        return TRAINING_SLOTS
 
     def check(self, run: RunSettings) -> None:
         """Reject personalized classifier heads, because NTK-DFL averages whole models."""

@@ -42,6 +42,7 @@ class OT(Merge):
 
     key: ClassVar[str] = "ot"
     has_diagnostics: ClassVar[bool] = True
+    _supports_gpu: ClassVar[bool] = True
     columns: ClassVar[tuple[str, ...]] = ("merge_transported", *_DIAGNOSTICS)
 
     epsilon: Positive = 0.01
@@ -115,7 +116,7 @@ class OT(Merge):
         transported_shares = sender_prompts.new_full((len(own_rows),), torch.nan)
 
         def record_batch(receivers: torch.Tensor, merged: OTMerge) -> None:
-            transported_shares[receivers] = _transported_share(merged.plan)
+            transported_shares[_beside(receivers, merged.plan)] = _transported_share(merged.plan)
             if neighbourhood.run.diagnostics:
                 diagnostics[receivers.cpu()] = theorem_1(
                     merged, self.epsilon, self.lam, self.sigma2, self.schedule, self.tolerance
@@ -140,6 +141,11 @@ class OT(Merge):
             for column, values in zip(_DIAGNOSTICS, diagnostics.T, strict=True):
                 neighbourhood.log(column, values)
         return Payload(prompts=merged_prompts)
+
+
+def _beside(values: torch.Tensor, prompts: torch.Tensor) -> torch.Tensor:
+    """Copy values from the host to the device of `prompts`, without waiting for a GPU."""
+    return values.to(prompts.device, non_blocking=True)
 
 
 def _own_rows(neighbourhood: Near, support: torch.Tensor) -> np.ndarray:
@@ -172,7 +178,7 @@ def _initial_prompts(
     if mode == "previous":
         return neighbourhood.before["prompts"]
     if mode == "updated":
-        return sender_prompts[torch.as_tensor(start_rows)]
+        return sender_prompts[_beside(torch.as_tensor(start_rows), sender_prompts)]
     return sample_starts(
         support,
         sender_prompts,
@@ -226,13 +232,14 @@ def merge_neighbourhoods(
     Raises:
         ValueError: a client's prompts are not finite, or `ot_merge` rejects its input.
     """
-    support = torch.as_tensor(support, dtype=torch.bool, device=updated.device)
-    own = torch.as_tensor(own, dtype=torch.long, device=updated.device)
+    # The batches are planned on the host, which would otherwise wait for a GPU in each line.
+    support = torch.as_tensor(support, dtype=torch.bool).cpu()
+    own = torch.as_tensor(own, dtype=torch.long).cpu()
     sender_counts = support.sum(1)
     has_neighbours = sender_counts > 1
     # Only the senders that reach a client with neighbours enter the solver, and are checked.
     enters_solver = support[has_neighbours].any(0)  # (M,)
-    not_finite = enters_solver & ~updated.isfinite().flatten(1).all(1)
+    not_finite = enters_solver & ~updated.isfinite().flatten(1).all(1).cpu()
     if not_finite.any():
         client = int(not_finite.nonzero()[0])
         raise ValueError(
@@ -243,7 +250,7 @@ def merge_neighbourhoods(
     options.setdefault("objective", watch is not None)
     num_prompts = updated.shape[1]
     # These are the results for clients without neighbours. The loop overwrites the others.
-    phi = updated[own].clone()
+    phi = updated[_beside(own, updated)]
     mass = torch.full_like(phi[..., 0], 1 / num_prompts)
 
     # `pending` has the clients with neighbours, by increasing neighbourhood size. Batches are taken
@@ -262,13 +269,14 @@ def merge_neighbourhoods(
 
         # Ω (`omega`) has the prompts that each client receives, (batch, max_senders × n, d).
         # `mask`, (batch, max_senders × n), is False for those that are only padding.
-        omega = updated[senders_first[batch, :max_senders]].flatten(1, 2)
-        sender_slots = torch.arange(max_senders, device=updated.device)
+        omega = updated[_beside(senders_first[batch, :max_senders], updated)].flatten(1, 2)
+        sender_slots = torch.arange(max_senders)
         is_sender = sender_slots < sender_counts[batch].unsqueeze(1)
-        mask = is_sender.repeat_interleave(num_prompts, dim=1)
-        merged = ot_merge(omega, start[batch], mask=mask, **options)
-        phi[batch] = merged.phi
-        mass[batch] = merged.mass
+        mask = _beside(is_sender.repeat_interleave(num_prompts, dim=1), updated)
+        index = _beside(batch, updated)
+        merged = ot_merge(omega, start[index], mask=mask, **options)
+        phi[index] = merged.phi
+        mass[index] = merged.mass
         if watch is not None:
             watch(batch, merged)
     return phi, mass
@@ -349,7 +357,6 @@ def sample_starts(
         rng = seeds.stream(seed, "merge_start", round, client)
         # Draw k stands for prompt k % n of the sender `sender_rows[k // n]`.
         draws = rng.choice(len(sender_rows) * n, n, replace=False)
-        starts.append(
-            updated[torch.from_numpy(sender_rows[draws // n]), torch.from_numpy(draws % n)]
-        )
+        positions = torch.from_numpy(sender_rows[draws // n] * n + draws % n)
+        starts.append(updated.flatten(0, 1)[_beside(positions, updated)])
     return torch.stack(starts)

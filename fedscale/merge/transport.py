@@ -164,9 +164,10 @@ def _alternate(
         delta[..., step] = _frobenius(plan - plan_before) + _frobenius(phi - phi_before)
         if tolerance > 0:
             is_running = is_running & (delta[..., step, None, None] >= tolerance)
-            if not is_running.any():
-                break
-        elif epsilons[0] == final_epsilon and not delta[..., step].any():
+        # Stopping changes no result, and the test would wait for a GPU in every iteration.
+        if z.is_cpu and tolerance > 0 and not is_running.any():
+            break
+        if z.is_cpu and epsilons[0] == final_epsilon and not delta[..., step].any():
             break  # At a fixed point, every further iteration would repeat this one exactly.
 
     if objective:  # After an early stop, the last value is repeated up to the full length.
@@ -230,7 +231,10 @@ def _objective(
 
 def _check_values(z: torch.Tensor, phi0: torch.Tensor, sigma2: float, epsilon: float) -> None:
     """Raise a ValueError if cost / epsilon could approach 1e308, the limit of float64."""
-    largest = max(_largest("omega", z), _largest("phi0", phi0), 1e-300)
+    largest = float(torch.maximum(z.abs().amax(), phi0.abs().amax()).clamp(min=1e-300))
+    if not math.isfinite(largest):  # The maximum is NaN if any value is.
+        _refuse_if_not_finite("omega", z)
+        _refuse_if_not_finite("phi0", phi0)
     # A squared distance in d dimensions is at most 4 · d · largest². The bounds are compared as
     # logarithms, which cannot overflow. Dividing by epsilon increases a cost only if epsilon < 1.
     log_cost = 2 * math.log10(largest) + math.log10(4 * z.shape[-1] / sigma2)
@@ -243,17 +247,13 @@ def _check_values(z: torch.Tensor, phi0: torch.Tensor, sigma2: float, epsilon: f
         )
 
 
-def _largest(name: str, values: torch.Tensor) -> float:
-    """Return the largest absolute value; raise a ValueError if a value is not finite."""
-    low, high = values.aminmax()
-    largest = max(float(high), -float(low))
-    if not math.isfinite(largest):  # Both extremes are NaN if any value is.
+def _refuse_if_not_finite(name: str, values: torch.Tensor) -> None:
+    if not values.isfinite().all():
         index = tuple((~values.isfinite()).nonzero()[0].tolist())
         raise ValueError(
             f"{name}: the prompts contain {float(values[index])} at {index}, but optimal transport "
             "needs finite values; if training diverged, lower local.prompt_lr"
         )
-    return largest
 
 
 def _frobenius(difference: torch.Tensor) -> torch.Tensor:

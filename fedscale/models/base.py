@@ -208,7 +208,7 @@ class Backbone(Part):
                 f"backbone.train={train}: narrower models cannot share the frozen weights; set "
                 "backbone.train=all"
             )
-        return {"width": _scaled(width, ratio) if isinstance(width, int) else width * ratio}
+        return {"width": scaled_width(width, ratio) if isinstance(width, int) else width * ratio}
 
     @classmethod
     def class_for(cls, found: Any) -> type[Part] | None:
@@ -556,92 +556,7 @@ ClipB16 = register_frozen(
 )
 
 
-_HE_GAIN = 6**0.5
-"""The ratio of He's bound on initial weights (arXiv:1502.01852) to that of PyTorch's layers."""
-
-
-class CNN(Backbone):
-    """A small convolutional network that clients train from scratch; see `models.builtin.cnn`."""
-
-    key: ClassVar[str] = "cnn"
-    images_only: ClassVar[bool] = True
-
-    channels: Annotated[str, Field(pattern=r"^[1-9][0-9]{0,3}(-[1-9][0-9]{0,3}){0,7}$")] = (
-        "32-64-128-128-256"
-    )
-    """Output channels of the convolutional layers, separated by hyphens."""
-    init: Literal["shared", "per_client"] = "shared"
-    """Whether all clients start from the same random weights or each samples its own."""
-    conv_init: Literal["pytorch", "he"] = "pytorch"
-    """The convolutions' initial weights: uniform within ±1/√fan_in, or He's ±√(6/fan_in)."""
-
-    @property
-    def offers(self) -> Set[str]:
-        """The capabilities that other components may require of the model: here {"cnn"}.
-
-        Components that work only with the built-in CNN, such as distillation, require this tag.
-        """
-        return {"cnn"}
-
-    @property
-    def _has_plain_path(self) -> bool:
-        """Always True: with `fast_paths=false`, clients train the CNN as an ordinary module."""
-        return True
-
-    def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
-        """Return the configuration sections that this model ignores: only `prompts`."""
-        return ("prompts",)
-
-    def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
-        """Return the key under which workers cache the model: its name and settings."""
-        # A learner on the plain path cannot be reused for a run on a fast path, or vice versa.
-        return self.key, self.channels, self.conv_init, plain_path_reason(run)
-
-    def width_arguments(self, ratio: float) -> dict[str, Any]:
-        """Return the `channels` of a CNN in which every layer is `ratio` times as wide."""
-        if ratio == 1:
-            return {}
-        widths = [_scaled(int(width), ratio) for width in self.channels.split("-")]
-        return {"channels": "-".join(map(str, widths))}
-
-    def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Learner:
-        """Create the `Learner` that computes gradients and predictions of the clients' CNNs."""
-        import torch
-
-        from fedscale.models.builtin.cnn import Cnn
-
-        image_size = _cnn_image_size(problem.dataset)
-        return Cnn(
-            num_classes=run.task.outputs(problem.dataset),
-            image_size=image_size,
-            channels=1 if problem.grey else 3,
-            widths=tuple(int(word) for word in self.channels.split("-")),
-            device=torch.device(device),
-            half=precision == "bfloat16",
-            task=run.task,
-            plain_reason=plain_path_reason(run),
-            _conv_gain=_HE_GAIN if self.conv_init == "he" else 1.0,
-        )
-
-    def initial(self, clients: Clients) -> Payload:
-        """Return the clients' randomly initialized weights."""
-        return Payload(
-            clients.model.initial(list(clients.ids), seed=clients.run.seed, init=self.init)
-        )
-
-
-def _cnn_image_size(dataset: Dataset) -> int:
-    """Return the side of the training images if all are squares of one size, and otherwise 32."""
-    # `images` has one array (samples, height, width, 3) per source dataset.
-    shapes = {images.shape[1:3] for images in dataset.train.images}
-    if len(shapes) != 1:
-        return 32
-    shape = shapes.pop()
-    side: int = shape[0] if shape[0] == shape[1] else 32
-    return side
-
-
-def _scaled(width: int, ratio: float) -> int:
+def scaled_width(width: int, ratio: float) -> int:
     """Return `width` × `ratio`, rounded up."""
     # In floating point, 100 × 0.07 is 7.000000000000001, which without `round` would become 8.
     return max(1, math.ceil(round(width * ratio, 6)))

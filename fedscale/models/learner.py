@@ -8,7 +8,7 @@ implementation, which runs one client at a time on an ordinary `nn.Module`.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import numpy as np
 import torch
@@ -18,8 +18,6 @@ from fedscale.core.containers.slicing import batch_slices
 from fedscale.core.payload import Outputs, Payload
 from fedscale.models.client_axis import count_clients
 from fedscale.models.fast import operators
-from fedscale.models.fast.fused_sgd import FusedSGD
-from fedscale.models.group_loss import GroupLoss
 from fedscale.models.memory import retry_with_smaller_passes
 from fedscale.models.modules import ModuleFactory
 from fedscale.models.own_losses import OwnLosses
@@ -27,11 +25,18 @@ from fedscale.models.passes import CLIENTS_PER_PASS, UNLIMITED_AHEAD, score
 from fedscale.models.plain_path import PlainPath
 from fedscale.tasks.base import Task
 
-Batch = tuple[Tensor, Tensor, Sequence[int]]
-"""One step's concatenated inputs, concatenated targets and batch size per client.
 
-It covers only the clients that have steps left, which are the first rows of the payload.
-"""
+class Batch(NamedTuple):
+    """One step's mini-batches of the clients that have steps left.
+
+    Attributes:
+        inputs, labels: the clients' samples, concatenated.
+        counts: each client's batch size.
+    """
+
+    inputs: Tensor
+    labels: Tensor
+    counts: list[int]
 
 
 class Learner:
@@ -95,6 +100,10 @@ class Learner:
         """Return the operators with which batches of this size train and are evaluated."""
         return operators.NONE
 
+    def _training_logits(self, payload: Payload, inputs: Tensor) -> Tensor:
+        """Return the logits for a loss that replaces the task's, but none of the model's terms."""
+        return self.outputs(payload, inputs, training=True).logits
+
     def _keeps_pixels(self, images: np.ndarray) -> bool:
         """Return whether augmentation may crop and flip the result of `self.inputs(images)`.
 
@@ -143,31 +152,6 @@ class Learner:
             chunk: samples per forward pass; None uses the device's default.
         """
         raise NotImplementedError
-
-    def _group_loss_gradients(
-        self, payload: Payload, batch: Batch, loss: GroupLoss
-    ) -> tuple[Payload, Tensor] | None:
-        """Return the result of `gradients` with `loss` in place of the task's loss.
-
-        This method is an optional shortcut: None tells the caller to differentiate `outputs`.
-        """
-        return None
-
-    def _sgd_steps(
-        self,
-        payload: Payload,
-        batches: Iterator[Batch],
-        sgd: FusedSGD,
-        width: int,
-        loss: GroupLoss | None = None,
-    ) -> Tensor | None:
-        """Take SGD steps that are fused with the backward pass; return the sums of the losses.
-
-        `width` is the largest batch size, and `loss` replaces the task's loss. This method is an
-        optional shortcut: the default takes no step and returns None, which tells the caller to
-        train with `gradients` instead.
-        """
-        return None
 
     def _compile(self, batch_size: int) -> str:
         """Use `torch.compile` for training batches of this size, or stop using it for size 0.

@@ -1,4 +1,7 @@
-"""Collect per-sample test losses from the forward passes that an evaluation makes anyway."""
+"""Collect per-sample test losses from the forward passes that an evaluation makes anyway.
+
+They cannot be computed afterwards, because a language model's logits are too large to keep.
+"""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ For each row of the payload, `PlainPath.open` lends a `ClientModule` with that c
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from itertools import accumulate
 from typing import Any
@@ -82,7 +82,7 @@ class PlainPath:
         return grads, torch.stack(losses)
 
     def stacked_outputs(
-        self, payload: Payload, inputs: Sequence[Tensor], training: bool
+        self, payload: Payload, inputs: Iterable[Tensor], training: bool
     ) -> Outputs:
         """Run each client on its batch of `inputs`; the result is differentiable in `payload`."""
         seeds = dropout_seeds(payload)
@@ -106,6 +106,11 @@ class PlainPath:
                     if training:
                         client.store(buffers, row)
         return stack_outputs(client_outputs)
+
+    def shared_logits(self, payload: Payload, inputs: Tensor) -> Tensor:
+        """Run every client's model in eval mode on one batch; return (clients, batch, classes)."""
+        batches = [inputs] * count_clients(payload)
+        return self.stacked_outputs(payload, batches, training=False).logits
 
     @torch.no_grad()
     def evaluate(

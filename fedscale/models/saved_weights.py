@@ -23,7 +23,12 @@ from fedscale.core.keys import fill_added_settings
 from fedscale.core.nested import leaves
 from fedscale.models.entries import is_model_entry
 from fedscale.store import current
-from fedscale.store.checkpoints import checkpoint, checkpoint_files, verified_checkpoint
+from fedscale.store.checkpoints import (
+    checkpoint,
+    checkpoint_files,
+    verified_checkpoint,
+    weight_averages,
+)
 from fedscale.store.checkpoints import trained_samples as sample_records
 from fedscale.store.checkpoints.state import Block, PopulationPayload
 from fedscale.store.io import files, folders, safetensors
@@ -131,7 +136,7 @@ def completed_runs(folder: str, selected: str, argument: str) -> pd.DataFrame:
     - A superseded run, which the sweep has repeated with newer code or files, is returned only if
       its ID is named.
     - An unselected run, which is untuned or a former winner in a tuned sweep, is returned if its ID
-      is named, or if all matching runs are of this kind.
+      is named, or if all matching runs are of this kind. So is a run with other rounds.
 
     Raises:
         StoreError: no run matches, or one of the IDs does not. The message calls `selected` by the
@@ -154,7 +159,7 @@ def completed_runs(folder: str, selected: str, argument: str) -> pd.DataFrame:
         raise StoreError(
             f"no completed run matches {argument}={selected}; use a run ID or one of {method_names}"
         )
-    in_tables = matching[matching[current.COLUMN] != current.UNSELECTED]
+    in_tables = matching[~matching[current.COLUMN].isin([current.UNSELECTED, current.OTHER_ROUNDS])]
     return in_tables if len(in_tables) >= min_count else matching
 
 
@@ -252,6 +257,7 @@ def _from_checkpoint(
     # `result()` is the best round's checkpoint under early stopping, and otherwise the last one.
     # `payload` maps the name of each of its tensors to an array with one row per client.
     payload = PopulationPayload.of(saved.result().payload)
+    payload = PopulationPayload.from_store(weight_averages.evaluated(payload.store))
     models = {name: payload[name] for name in payload if is_model_entry(name)}
     # Every tensor has a default value in `payload.shared`. It is also in `payload.store.private` if
     # some clients have a value of their own.

@@ -155,8 +155,6 @@ class Scale:
     """The own values of rows without a tuning. The summary says how they were chosen."""
     objection: str = ""
     """Why the design is known to fail the positive control."""
-    earlier: Scale | None = None
-    """A superseded design with this name, whose stored runs get a report of their own."""
     run_seconds: float | None = None
     """The measured mean CPU time of a run, if runs are too small to count their operations."""
 
@@ -187,8 +185,6 @@ class Paper:
     """The rows of the headline table that are compared with `FROZEN_ROW`."""
     row_settings: Mapping[str, Settings] = field(default_factory=dict)
     """Our values for single rows at the paper's scale. `choices` says how they were chosen."""
-    earlier: Paper | None = None
-    """A superseded design of the paper's scale, whose stored runs get a report of their own."""
 
     @property
     def headline_claim(self) -> Claim:

@@ -473,39 +473,11 @@ def on_cpu(settings: Settings) -> Settings:
     }
 
 
-def on_cifar(settings: Settings) -> Settings:
-    """Return the settings of the earlier cpu scale."""
-    return {
-        **on_cpu(settings),
-        "backbone.image_size": 96,
-        "data.train_size": 2000,
-        "local.lr": 0.0003,
-        "local.lr_schedule": "constant",
-        "optimizer.carry": False,
-        "rounds": min(int(settings["rounds"]), 20),
-    }
-
-
 def _rates(head: float, prompts: float) -> dict[str, float]:
     return {"local.lr": head, "local.prompt_lr": prompts}
 
 
 CPU_PLAN = {"table2": [("extreme",)], "figure1": [("extreme",)]}
-EARLIER_RATES = {OURS: 1.2e-6, CONTROL: 1.2e-6, DFEDAVGM: 0.0027, DFEDSAM: 0.009, DPSGD: 0.003}
-EARLIER_CPU = Scale(
-    summary="In this earlier design of the cpu scale, ten clients share 2,000 images of CIFAR-10, "
-    "and train ViT-Ti/16 at 96 pixels for 20 rounds of 5 steps. Head and prompts share one rate.",
-    shrink=on_cifar,
-    substitutes={"five": "cifar10", "four": "fmnist", "fmnist": "fmnist"},
-    seeds=range(20, 25),
-    plan=CPU_PLAN,
-    row_settings={
-        label: {"local.lr": rate}
-        for row, rate in EARLIER_RATES.items()
-        for label in (row, f"{row}+")
-    },
-    objection="the prompts cannot move at the chosen learning rate",
-)
 CPU = Scale(
     summary="Ten clients on a 5-regular graph tune prompts for ViT-Ti/16 at 32 pixels. They share "
     "3,000 images of MNIST, one of FiveDataset's domains, and train for 40 rounds of 5 steps "
@@ -526,7 +498,6 @@ CPU = Scale(
         Tuning([DFEDSAM, f"{DFEDSAM}+"], _rates(0.015, 3), fixed=["optimizer.rho"]),
         Tuning([DPSGD, f"{DPSGD}+"], _rates(0.03, 10)),
     ),
-    earlier=EARLIER_CPU,
 )
 OFFLINE = Scale(
     summary="A bundled transformer trains for 3 rounds of 2 epochs on 80 images, and two clients "

@@ -556,5 +556,4 @@ PAPER = replace(
         "PyTorch's initialization. With the values measured at He's, the bound (28) is infinite.",
         *_SHARED_CHOICES,
     ),
-    earlier=UNCALIBRATED,
 )

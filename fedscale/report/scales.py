@@ -7,7 +7,9 @@ With the options from `each`, a report reads one scale through `load`, and write
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from dataclasses import replace
+from typing import Any
 
 import pandas as pd
 
@@ -45,11 +47,18 @@ def _find(folder: files.Place) -> list[ShownScale]:
     ]
 
 
-def load(folder: files.Place, options: ReportOptions, table: str = "rounds") -> pd.DataFrame:
+def load(
+    folder: files.Place,
+    options: ReportOptions,
+    table: str = "rounds",
+    where: Mapping[str, Any] | None = None,
+) -> pd.DataFrame:
     """Return the rows of a result table that belong to the scale of `options`."""
     scale = options.scale
-    is_divided = scale.name and scale.folder == str(folder)
-    return current.load(folder, table, {"run_id": scale.run_ids} if is_divided else None)
+    filters = dict(where or {})
+    if scale.name and scale.folder == str(folder):
+        filters["run_id"] = scale.run_ids
+    return current.load(folder, table, filters)
 
 
 def titled(title: str, options: ReportOptions) -> str:

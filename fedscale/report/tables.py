@@ -46,6 +46,7 @@ from fedscale.report.values import components, cross_validation, problems, score
 from fedscale.report.values.differences import (
     SEED_SCORE,
     TRIAL,
+    comparisons,
     count_comparisons,
     describe_baseline,
     differences,
@@ -141,8 +142,6 @@ def summarize(
     if until is not None:
         # `until` is in percentage points, whereas the scores are fractions.
         by_run = by_run.join(verdicts_by_run(by_run, keys_without_method, within=until / 100))
-    # The more comparisons the table makes, the wider each interval must be for all to hold at once.
-    num_comparisons = count_comparisons(by_run, keys_without_method)
 
     standard_columns = columns(primary_metrics)
     standard_metrics = metrics_among(standard_columns)
@@ -162,7 +161,10 @@ def summarize(
     by_run[summary_cells.ROW] = pd.Index(table[summary_cells.ROW]).get_indexer(
         pd.Index(configurations)
     )
-    groups = summary_cells.groups(by_run, keys_without_method)
+    compared = comparisons(by_run, keys_without_method)
+    # The more comparisons the table makes, the wider each interval must be for all to hold at once.
+    num_comparisons = count_comparisons(by_run, compared, keys_without_method)
+    groups = summary_cells.groups(compared)
     cells = summary_cells.scores(
         by_run, groups, evidence, objective, num_comparisons, is_adaptive=until is not None
     )
@@ -197,7 +199,7 @@ def summarize(
         objective=objective,
         baseline=describe_baseline(by_run, keys_without_method),
         comparisons=num_comparisons,
-        unpaired=unpaired(by_run, keys_without_method),
+        unpaired=unpaired(compared, keys_without_method),
         lacks_reference=lacks_baseline and bool(by_run["reference"].any()),
         last=options.last,
         target=options.target,

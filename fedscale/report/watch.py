@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -28,7 +28,7 @@ from fedscale.report.values import objective as objectives
 from fedscale.report.values import roles, scores
 from fedscale.report.values.finals import SCORE_SETTINGS, until_best
 from fedscale.store import activity as activity_file
-from fedscale.store import live_progress
+from fedscale.store import live_progress, planned
 from fedscale.store.current import COLUMN, IN_TABLES, STALE
 from fedscale.store.history import provenance
 from fedscale.store.history.commands import COMMANDS
@@ -42,6 +42,8 @@ from fedscale.tasks import measures
 BARS = "▁▂▃▄▅▆▇█"
 MAX_ROWS = 8
 """Maximum number of rows in each status table. A log lists all running runs."""
+_MAX_KEYS = 3
+"""The number of swept settings in a table. More would not fit a terminal."""
 _LOG_WIDTH = 200
 """The width of a log, whose cells Rich would otherwise cut to fit 80 columns."""
 _AFTER_ALL_DATES = "9"
@@ -110,8 +112,10 @@ def sweep_status(
 ) -> list[RenderableType]:
     """Return a sweep's run counts and its running, best and failed runs, ready to print."""
     activity = activity_file.read(place)
+    planned_runs = planned.read(place)
     if activity and not reading.is_sweep(place):
-        return [Text(f"{name}: no run yet; {_describe(activity)}")]
+        headline = f"{name}: no run yet; {_describe(activity)}"
+        return [Text(headline), *_waiting_table(planned_runs, stored_ids=())]
     # These tables also include the runs that a rerun has superseded.
     with replacements.shown():
         all_runs, rounds = runs_and_rounds(place, SCORE_SETTINGS)
@@ -130,7 +134,7 @@ def sweep_status(
     if stale_count := len(runs) - len(current):
         headline += f"; {stale_count} stale (see fedscale runs list)"
     if left_out := all_runs.drop(runs.index)["status"].eq("completed").sum():
-        headline += f"; {left_out} invalidated, superseded or unselected (see fedscale runs list)"
+        headline += f"; {left_out} left out of the tables (see fedscale runs list)"
     parts: list[RenderableType] = [Text(f"{name}: {headline}")]
     if activity and (activity.reason or activity.state in ("preparing", "waiting")):
         parts.append(Text(f"{name}: {_describe(activity)}"))
@@ -147,10 +151,12 @@ def sweep_status(
         runs_by_title |= _best_runs(place, current, rounds, evaluated)
     # Unlike a summary, these tables show the values that tuning has chosen.
     keys = roles.swept_keys(runs, roles.swept_references(place, runs))
+    keys = planned_runs.with_swept_keys(keys, runs)
     limits = dict.fromkeys(runs_by_title, MAX_ROWS) | {"running": max_running or len(running)}
     groups = [_RunGroup(title, group, limits[title]) for title, group in runs_by_title.items()]
     latest = _latest_progress(place, groups, rounds)
     parts += _run_tables(groups, keys, runs, latest, evaluated)
+    parts += _waiting_table(planned_runs, all_runs["run_id"].tolist())
 
     failures = current[current["status"].isin(["failed", "diverged"])]
     for _, run in failures.tail(MAX_ROWS).iterrows():
@@ -196,13 +202,13 @@ def _headline(
     has_unfinished: bool,
 ) -> str:
     """Return a text such as "8 of 12 runs: 2 running, 6 completed; about 5 minutes left"."""
-    planned = runs
+    own = runs
     if "reused" in plan:
-        planned = runs[_is_trained(runs, plan) | runs["run_id"].isin(plan["reused"])]
-    of_total = f" of {plan['runs']}" if len(planned) <= plan.get("runs", -1) else ""
-    counts = f"{len(planned)}{of_total} runs: {format_statuses(planned)}".removesuffix(": ")
-    if len(planned) < len(runs):
-        counts += f"; {len(runs) - len(planned)} more from earlier commands"
+        own = runs[_is_trained(runs, plan) | runs["run_id"].isin(plan["reused"])]
+    of_total = f" of {plan['runs']}" if len(own) <= plan.get("runs", -1) else ""
+    counts = f"{len(own)}{of_total} runs: {format_statuses(own)}".removesuffix(": ")
+    if len(own) < len(runs):
+        counts += f"; {len(runs) - len(own)} more from earlier commands"
     if is_active:
         return counts + (_time_remaining(plan, runs, rounds) if has_unfinished else "")
     # The runs of an interrupted sweep keep the status "running".
@@ -270,8 +276,7 @@ def _run_tables(
 
     `runs` covers the whole sweep, and `evaluated` holds the rounds that have a `score`.
     """
-    # The tables show the first three swept settings, because more would not fit a terminal.
-    setting_keys = swept_keys[:3]
+    setting_keys = swept_keys[:_MAX_KEYS]
     score_heading = " or ".join(map(scores.title, scores.primary_metrics(runs)))
     curves = evaluated[evaluated["run_id"].isin(list(latest))].groupby("run_id")["score"].agg(list)
     tables: list[RenderableType] = []
@@ -303,6 +308,23 @@ def _run_tables(
             table.add_row(*map(Text, cells))  # Rich would parse a string as markup.
         tables.append(table)
     return tables
+
+
+def _waiting_table(plan: planned.Planned, stored_ids: Collection[str]) -> list[RenderableType]:
+    """Return a table of the planned runs that have not started, if there are any."""
+    has_started = set(stored_ids)
+    run_ids = [run_id for run_id in plan.runs if run_id not in has_started]
+    if not run_ids:
+        return []
+    num_hidden = len(run_ids) - MAX_ROWS
+    keys = plan.swept_keys[:_MAX_KEYS]
+    title = f"not started ({num_hidden} more)" if num_hidden > 0 else "not started"
+    table = Table("run", *keys, title=title)
+    for run_id in run_ids[:MAX_ROWS]:
+        values = plan.shared | plan.runs[run_id]
+        cells = [run_id, *(setting_cell(key, values.get(key)) for key in keys)]
+        table.add_row(*map(Text, cells))
+    return [table]
 
 
 def _best_runs(

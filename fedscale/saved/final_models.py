@@ -15,6 +15,7 @@ from fedscale.engine.evaluation.deployment import ModelReader
 from fedscale.engine.problems import load_problem, partition_data
 from fedscale.engine.worker import ClientWorker
 from fedscale.saved.stand_in import worker_without_data
+from fedscale.store.checkpoints import weight_averages
 from fedscale.store.checkpoints.state import ClientStore, PopulationPayload
 
 
@@ -25,7 +26,7 @@ def model_reader(run: Run) -> tuple[ClientWorker, ModelReader]:
     """
     algorithm = run.config.algorithm
     # `run.payload` has the final state of all clients, and `store` reads it by client ID.
-    store = PopulationPayload.of(run.payload).store
+    store = weight_averages.evaluated(PopulationPayload.of(run.payload).store)
     # Some algorithms build a separate model for each client, such as a personalized one.
     if algorithm is not None and algorithm._evaluates_separately:
         return _reader_from_eval_model(run, store)

@@ -19,7 +19,6 @@ from fedscale.core.part import CORRECTION_PREFIX
 from fedscale.data import stored_runs
 from fedscale.engine.api import Run
 from fedscale.models.saved_weights import completed_runs, locate_source, missing_checkpoint
-from fedscale.saved.migrations.source_hash import has_same_source
 from fedscale.store.checkpoints import checkpoint, verified_checkpoint
 from fedscale.store.checkpoints.state import PopulationPayload
 from fedscale.store.history import provenance
@@ -164,9 +163,7 @@ def _changed_components(config: RunConfig, stored: str) -> list[str]:
     changed = []
     for part in config.parts:
         code = tree.get(part.slot, {}).get("code", "")
-        if settings.get(f"{part.slot}.code", "") == code:
-            continue
-        if not (config.code(part.slot) and has_same_source(type(part), code)):
+        if settings.get(f"{part.slot}.code", "") != code:
             changed.append(part.slot)
     return changed
 
@@ -189,8 +186,13 @@ def _report_changed_code(
     }
     names = " and ".join(edited.values()) or "fedscale"
     what_changed = f"{record['run_id']}: {names} changed since the run, so predictions may differ"
+    # In another Python version, even unedited code may have a different hash.
+    if edited and provenance.has_other_python(record["versions"]):
+        what_changed = (
+            f"{record['run_id']}: cannot check whether {names} changed since the run, because "
+            "another version of Python hashed the code; if it did, predictions may differ"
+        )
     if "backbone" in edited and not accept_changed_model:
-        # In another Python version, even unedited code has a different hash.
         has_same_versions = not provenance.changed_versions(record["versions"])
         if has_same_versions:
             raise ConfigError(

@@ -9,7 +9,15 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from fedscale.store.checkpoints import checkpoint
-from fedscale.store.current import COLUMN, CURRENT, INVALIDATED, UNSELECTED, StoredSweep, describe
+from fedscale.store.current import (
+    COLUMN,
+    CURRENT,
+    INVALIDATED,
+    OTHER_ROUNDS,
+    UNSELECTED,
+    StoredSweep,
+    describe,
+)
 from fedscale.store.history.commands import COMMANDS
 from fedscale.store.history.versions import SHORT_HASH
 from fedscale.store.io import files, lock
@@ -31,21 +39,40 @@ def left_out(sweep: StoredSweep, run_ids: Collection[str]) -> list[str]:
     """Say which completed runs among `run_ids` are left out, why, and how to load them."""
     runs = sweep.left_out[sweep.left_out["run_id"].isin(list(run_ids))]
     is_invalidated = runs[COLUMN] == INVALIDATED
-    others = runs.loc[~is_invalidated, ["run_id", COLUMN]].itertuples(index=False)
-    counts = Counter(_omission(sweep, run_id, status) for run_id, status in others)
+    others = runs[~is_invalidated & (runs[COLUMN] != OTHER_ROUNDS)]
+    pairs = others[["run_id", COLUMN]].itertuples(index=False)
+    counts = Counter(_omission(sweep, run_id, status) for run_id, status in pairs)
     sentences = [
         f"'{sweep.name}' leaves out {count} {status} {'run' if count == 1 else 'runs'} {text}"
         for (status, text), count in sorted(counts.items())
     ]
+    sentences += _other_rounds(sweep.name, runs[runs[COLUMN] == OTHER_ROUNDS])
     if is_invalidated.any():
         sentences.append(sweep.invalidated_note(runs.loc[is_invalidated, "run_id"].tolist()))
     return sentences
+
+
+def _other_rounds(name: str, runs: pd.DataFrame) -> list[str]:
+    if runs.empty:
+        return []
+    count = "1 run" if len(runs) == 1 else f"{len(runs)} runs"
+    lengths = sorted(map(int, runs["rounds"].unique()))
+    return [
+        f"'{name}' leaves out {count} with rounds={','.join(map(str, lengths))}, because a later "
+        f"command asked for another number of rounds. Load them with "
+        f"where={{'rounds': {lengths}}}, or list several values of rounds in the command."
+    ]
 
 
 def _omission(sweep: StoredSweep, run_id: str, status: str) -> tuple[str, str]:
     """Return a run's status, and the end of the sentence that explains why it is left out."""
     if status == UNSELECTED:
         return status, "without the present tuned values. Load them with replaced=True."
+    if run_id in sweep.retired:
+        return status, (
+            "from before --fresh that no command has trained again. Repeat their command, or load "
+            "them with replaced=True."
+        )
     removal = "delete them with `fedscale runs remove FOLDER version_status=superseded`."
     if version := sweep.overwritten.get(run_id):
         return status, (
@@ -53,6 +80,11 @@ def _omission(sweep: StoredSweep, run_id: str, status: str) -> tuple[str, str]:
             f"them with replaced=True and give each its own path; after a correction, {removal}"
         )
     edited = list(filter(sweep._lineages.has_successor, sweep.dependencies[run_id]))
+    if not edited and run_id in sweep.with_other_key:
+        return status, (
+            "with another privacy key. Repeat the command with that key to show them, or load "
+            "them with replaced=True."
+        )
     cause = "with other evaluation settings, or from before a correction"
     if edited:
         cause = f"from before a change to {describe(edited[0])}"

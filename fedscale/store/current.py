@@ -1,11 +1,13 @@
 """The one rule that says which runs of a sweep count, for tables, pandas and all commands.
 
-A run is *superseded* if its own sweep repeated it with edited code, files or evaluation settings.
+A run is *superseded* if its own sweep repeated it with edited code, files or evaluation settings,
+or if `--fresh` has outdated it and no command is going to replace it.
 Another hash is no proof of an edit: `edits` tells edits from variants, which all count.
 Otherwise it is *unselected* if the sweep is tuned and the run is not among the present winners.
+Otherwise it has *other_rounds* if the sweep last asked for its configuration with another length.
 Otherwise it is *invalidated* if a bug that has since been corrected may have made it wrong, or if
 a later run of its sweep found other images in the files of its built-in dataset.
-Tables leave out all three kinds. Any other run is *stale* if a later command, in any sweep of the
+Tables leave out all four kinds. Any other run is *stale* if a later command, in any sweep of the
 results folder, used another version of something that the run was computed from: a component, its
 base classes and helpers, a file, or any of these in the source of its warm start. The remaining
 runs are *current*.
@@ -30,8 +32,8 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedscale.core.folds import FOLD
-from fedscale.store.history import images, inputs, reruns, variants, versions
-from fedscale.store.history.commands import COMMANDS, CommandLog
+from fedscale.store.history import images, inputs, requests, reruns, variants, versions
+from fedscale.store.history.commands import COMMANDS, Command, CommandLog
 from fedscale.store.history.lineages import Lineages
 from fedscale.store.history.versions import SHORT_HASH, USES, Use, Version
 from fedscale.store.io import files
@@ -49,6 +51,7 @@ CURRENT = "current"
 STALE = "stale"
 SUPERSEDED = "superseded"
 UNSELECTED = "unselected"
+OTHER_ROUNDS = "other_rounds"
 INVALIDATED = "invalidated"
 IN_TABLES = (CURRENT, STALE)
 _LISTED_COMMANDS = 3
@@ -81,6 +84,11 @@ def load(
         return sweep.select(table, where, replaced, exact_hashes=replaced)
 
     return reading.retry_read(read)
+
+
+def shown_statuses(where: Mapping[str, Any]) -> list[str]:
+    """Return the statuses that count under a filter, which may ask for another number of rounds."""
+    return [*IN_TABLES, OTHER_ROUNDS] if "rounds" in where else [*IN_TABLES]
 
 
 def why_empty(folder: files.Place) -> str:
@@ -205,6 +213,8 @@ class StoredSweep:
         for run_id, used in self.dependencies.items():
             if run_id not in shown:
                 statuses.append(UNSELECTED if run_id in kept else SUPERSEDED)
+            elif run_id in self._with_other_rounds:
+                statuses.append(OTHER_ROUNDS)
             elif run_id in self.invalidated:
                 statuses.append(INVALIDATED)
             elif not self._changes.keys().isdisjoint(used):
@@ -212,6 +222,22 @@ class StoredSweep:
             else:
                 statuses.append(CURRENT)
         return self._with_one_name(stored.assign(**{COLUMN: statuses}))
+
+    @cached_property
+    def _commands(self) -> list[Command]:
+        return COMMANDS.read(self.folder)
+
+    @cached_property
+    def _with_other_rounds(self) -> set[str]:
+        lengths = self._stored.runs.filter(["rounds"]).nunique()
+        if not (lengths > 1).any():
+            return set()
+        return requests.with_other_rounds(self._commands, self.versions)
+
+    @property
+    def retired(self) -> set[str]:
+        """The IDs of the runs that `--fresh` has outdated, and that no command will replace."""
+        return self._stored.run_index.retired
 
     @cached_property
     def invalidated(self) -> dict[str, str]:
@@ -285,6 +311,17 @@ class StoredSweep:
         return set(self.runs.loc[self.runs[COLUMN] == SUPERSEDED, "run_id"])
 
     @cached_property
+    def with_other_key(self) -> set[str]:
+        """The superseded runs whose privacy key no shown run of their method and seed has."""
+        if not reruns.key_varies(self.runs):
+            return set()
+        columns = ["method", "seed", "privacy.sha256"]
+        shown = set(self.in_tables[columns].itertuples(index=False))
+        keyed = self.runs[self.runs["run_id"].isin(self.superseded)].dropna(subset=columns)
+        pairs = zip(keyed["run_id"], keyed[columns].itertuples(index=False), strict=True)
+        return {run_id for run_id, values in pairs if values not in shown}
+
+    @cached_property
     def overwritten(self) -> dict[str, Version]:
         """The superseded runs that have read a file's earlier content, each with that version.
 
@@ -312,7 +349,9 @@ class StoredSweep:
         exact_hashes: bool = False,
     ) -> pd.DataFrame:
         """Return the rows of a result table; the arguments are those of `load`."""
-        runs = self.runs if replaced else self.in_tables
+        runs = self.runs
+        if not replaced:
+            runs = runs[runs[COLUMN].isin(shown_statuses(where or {}))]
         runs = self._with_one_source(runs)
         shown_hashes = {} if exact_hashes else self._shown_hashes
         if shown_hashes:
@@ -425,6 +464,8 @@ class StoredSweep:
         return self._opened.get(name)
 
     def _judge(self, runs: pd.DataFrame) -> reruns.Verdict:
+        if self.retired:
+            runs = runs[~runs["run_id"].isin(self.retired)]
         was_edited = self.was_edited
         if not (was_edited or reruns.may_have_versions(runs) or reruns.evaluation_varies(runs)):
             return reruns.Verdict(set(runs["run_id"].tolist()), copied=set())
@@ -433,8 +474,9 @@ class StoredSweep:
         if was_edited:
             unrecorded = self._without_history()
             tuned_keys = find(self.folder, runs, self._selections, unrecorded)
+        requested = requests.last_requests(self._commands) if reruns.key_varies(runs) else {}
         return reruns.judge(
-            runs, self.dependencies, self._lineages, self._preferred, trials, tuned_keys
+            runs, self.dependencies, self._lineages, self._preferred, trials, tuned_keys, requested
         )
 
     def _without_history(self) -> set[str]:

@@ -8,6 +8,7 @@ _EXPERIMENT_SLOTS = (
     "task",
     "data",
     "augment",
+    "batch_transform",
     "backbone",
     "lora",
     "graph",

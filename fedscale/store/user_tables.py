@@ -7,7 +7,14 @@ from numbers import Real
 from typing import TYPE_CHECKING, Any
 
 from fedscale.store import conflicts, current
-from fedscale.store.current import COLUMN, IN_TABLES, SUPERSEDED, UNSELECTED, StoredSweep
+from fedscale.store.current import (
+    COLUMN,
+    IN_TABLES,
+    OTHER_ROUNDS,
+    SUPERSEDED,
+    UNSELECTED,
+    StoredSweep,
+)
 from fedscale.store.history import reruns
 from fedscale.store.io import files
 from fedscale.store.io.files import Place
@@ -126,17 +133,24 @@ def _load_sweep(
     folder: Place, select: Selector, where: Mapping[str, Any], replaced: bool
 ) -> tuple[pd.DataFrame, list[str]]:
     """Return a sweep's rows, and the warnings about the stale and unselected runs among them."""
+    is_default = where.get(COLUMN, AS_IN_TABLES) is AS_IN_TABLES
+    names_length = "rounds" in where or "run_id" in where or not is_default
+    with_default_statuses = dict(where)
+    if names_length and where.get(COLUMN) is AS_IN_TABLES:
+        with_default_statuses[COLUMN] = [*IN_TABLES, OTHER_ROUNDS]
 
     def attempt() -> tuple[pd.DataFrame, list[str]]:
         sweep = StoredSweep(folder)
-        rows = select(sweep, where)
-        omitted_ids = []
+        rows = select(sweep, with_default_statuses)
+        omitted_statuses = [] if names_length else [OTHER_ROUNDS]
         # A filter for one evaluation setting gets its runs, even if they were repeated since.
         may_mix = reruns.may_have_versions(sweep.runs) or reruns.evaluation_varies(rows)
-        if (may_mix or sweep.was_edited) and not replaced:
-            is_superseded = rows[COLUMN] == SUPERSEDED
-            omitted_ids = rows.loc[is_superseded, "run_id"].unique().tolist()
-            rows = rows[~is_superseded].reset_index(drop=True)
+        if may_mix or sweep.was_edited or sweep.retired:
+            omitted_statuses.append(SUPERSEDED)
+        omitted_ids = []
+        if not replaced and (is_omitted := rows[COLUMN].isin(omitted_statuses)).any():
+            omitted_ids = rows.loc[is_omitted, "run_id"].unique().tolist()
+            rows = rows[~is_omitted].reset_index(drop=True)
         # Only the table "runs" has this column. It has no results, so it lists invalidated runs.
         has_results = "config" not in rows
         if has_results and sweep.invalidated and not replaced:
@@ -147,6 +161,7 @@ def _load_sweep(
             of_runs = {key: where[key] for key in where if key in sweep.runs and key != COLUMN}
             omitted_ids = sweep.select("runs", of_runs, replaced=True)["run_id"].tolist()
         run_ids = rows["run_id"].unique().tolist()
+        omitted_ids = list(set(omitted_ids).difference(run_ids))
         notes = [f"stale results: {note}" for note in sweep.stale_notes(run_ids)]
         notes += conflicts.notes(sweep, run_ids)
         notes += conflicts.left_out(sweep, omitted_ids)

@@ -13,13 +13,12 @@ from pathlib import Path
 from typing import Any
 
 import click
-from click.core import ParameterSource
 
 from fedscale.config import ConfigError
 from fedscale.config.methods import METHODS
 from fedscale.sweep import script, shipped
 from fedscale.sweep.execution.interrupt import qualify_commands
-from fedscale.sweep.options import shared_options
+from fedscale.sweep.options import is_typed, shared_options
 from fedscale.sweep.parse import parse_sweep
 
 _UNSAVED_OPTIONS = [
@@ -97,6 +96,7 @@ def sweep_(
         print(shipped.format_list())
         return 0
 
+    flags["_states_seeds"] = is_typed("seeds") or bool(flags["baselines"])
     # The first argument is either the name of a built-in sweep or a list of methods. `find` returns
     # the path of the sweep's script in the first case, and None in the second.
     if builtin_script := shipped.find(methods):
@@ -166,12 +166,6 @@ def _copy_script(source: Path, save: str, settings: Sequence[str]) -> None:
             "run the copy"
         )
     script.write(source.read_text(encoding="utf-8"), save)
-
-
-def is_typed(name: str) -> bool:
-    """Return whether the user gave the option `name` on the command line."""
-    source = click.get_current_context().get_parameter_source(name)
-    return source == ParameterSource.COMMANDLINE
 
 
 def _typed_options(names: Sequence[str]) -> list[str]:

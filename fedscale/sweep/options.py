@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from fedscale.benchmarks.definition.base import TUNERS
 from fedscale.cluster import output
@@ -228,7 +229,8 @@ def _options(seeds: Sequence[int], search: int) -> tuple[Callable[[Any], Any], .
             default=",".join(str(seed) for seed in seeds),
             type=Seeds(),
             show_default=True,
-            help="Seeds for each configuration, such as 0,1,2 or 0-4. A single number is one seed.",
+            help="Seeds for each configuration, such as 0,1,2 or 0-4. A single number is one seed. "
+            "Without this option, a sweep that has stored runs keeps its seeds.",
         ),
         click.option(
             "--workers",
@@ -271,6 +273,12 @@ def shared_options(seeds: Sequence[int], search: int = 0) -> Callable[[Any], Any
     return decorate
 
 
+def is_typed(name: str) -> bool:
+    """Return whether the user gave the option `name` on the command line."""
+    source = click.get_current_context().get_parameter_source(name)
+    return source == ParameterSource.COMMANDLINE
+
+
 def sweep_options(
     name: str,
     about: str,
@@ -292,7 +300,7 @@ def sweep_options(
     @shared_options(seeds, search)
     @click.argument("overrides", nargs=-1, metavar="[KEY=VALUES]...")
     def command(**flags: Any) -> int:
-        return run(**flags)
+        return run(**flags, _states_seeds=is_typed("seeds"))
 
     return command
 

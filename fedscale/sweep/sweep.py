@@ -76,8 +76,8 @@ class Sweep:
             dictionary stands for its dotted keys. Methods ignore keys that they do not have. Stored
             as `axes`.
         cases: Named groups of overrides that vary together; saved in the `case` column.
-        seeds: The seeds, or their number: 3 means (0, 1, 2). The default is 3, or the seeds of
-            the stored baselines.
+        seeds: The seeds, or their number: 3 means (0, 1, 2). By default, they are those of
+            the stored baselines or of the runs in the sweep's folder, and otherwise 3.
         benchmark: A benchmark that replaces the scale, as in `preset`.
         baselines: "stored" adds the benchmark's stored baselines to the tables and figures.
         name: Name of the results subfolder; by default derived from the methods and keys.
@@ -174,6 +174,7 @@ class Sweep:
         self.benchmark = benchmark
         self.baselines = baselines
 
+        self._states_seeds = seeds is not None or bool(baselines)
         if seeds is None:
             seeds = self._stored_seeds(benchmark) if baselines else _DEFAULT_SEEDS
         if isinstance(seeds, int):
@@ -296,6 +297,7 @@ class Sweep:
             search="optuna" if self.search else "grid",
             num_samples=self.search,
             seeds=self.seeds,
+            _states_seeds=self._states_seeds,
             # This is the target half-width of the confidence intervals, and 0 for "decided".
             until=half_width(self.until),
             labels=self.labels,

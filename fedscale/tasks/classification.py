@@ -42,7 +42,8 @@ class Classification(Task):
 
     def padded(self, outputs: Tensor, labels: Tensor) -> Tensor:
         """Return per-sample losses with 0 for padding, which cross-entropy already ignores."""
-        if type(self).losses is not Classification.losses:  # A subclass overrides the loss.
+        has_own_loss = type(self).losses is not Classification.losses
+        if has_own_loss or labels.is_floating_point():  # Soft targets are padded with NaN.
             return super().padded(outputs, labels)
         return self.losses(outputs, labels)
 

@@ -74,6 +74,12 @@ def _training_conflicts(run: Any) -> Iterator[str]:
             f"{run.optimizer.as_setting} may use the data outside the noisy gradient; use "
             "optimizer.name=sgd, adam or adamw"
         )
+    if run.batch_transform is not None:
+        yield (
+            f"{run.batch_transform.as_setting} may mix the samples of a batch, so clipping would "
+            "not bound the influence of each; set batch_transform.name=none, and transform single "
+            "samples with augment"
+        )
     if run.prompts is not None and run.prompts.key == "batch_pool":
         yield (
             f"{run.prompts.as_setting} lets the samples of a batch vote, which couples their "
@@ -82,6 +88,11 @@ def _training_conflicts(run: Any) -> Iterator[str]:
 
 
 def _schedule_conflicts(run: Any) -> Iterator[str]:
+    if run.data._has_random_sampler:
+        yield (
+            "the accountant assumes Poisson batches, not the draws of the DataLoader's sampler; "
+            "pass loader.dataset, and set local.steps for shorter rounds"
+        )
     if getattr(run.regime, "mix_after", "") == "batch":
         yield (
             "regime.mix_after=batch does not draw Poisson batches; remove it, and set "

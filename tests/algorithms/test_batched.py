@@ -240,7 +240,7 @@ def test_results_survive_a_restart_and_a_second_worker(keys, tmp_path, monkeypat
     def loss(client, outputs, y):
         return (smoothed, stateful, torch_noise)[client.round - 1](client, outputs, y)
 
-    monkeypatch.setitem(batched_training.GROUP_BYTES, "cpu", 2000)  # Several groups are needed.
+    monkeypatch.setitem(batched_training.ALGORITHM_GROUP_BYTES, "cpu", 2000)  # several groups
     run = config(with_loss(loss), rounds=3, eval_every=1, **keys)
     whole = finish(tabular.start(run))
     tabular.start(run, tmp_path).advance()

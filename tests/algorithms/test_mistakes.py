@@ -57,7 +57,7 @@ def test_a_mistake_names_the_file_and_line(body, tmp_path):
 @pytest.mark.parametrize(
     "method, algorithm, keys, reason",
     [
-        ("fedprox", Plain, {}, "replaces local.name=fedprox"),
+        ("ditto", Plain, {}, "local.name=ditto does not"),
         ("centralized", Plain, {}, "has no clients"),
         ("fedadam", FedAvg, {}, "replaces server.name=adam"),
         ("fedavg", FedAvg, {"merge.name": "median"}, "replaces merge.name=median"),
@@ -214,6 +214,7 @@ def test_average_refuses_what_has_no_mean():
 
 
 @pytest.mark.slow
+@pytest.mark.final_table
 @pytest.mark.usefixtures("without_ray")
 def test_a_class_is_a_method_of_a_sweep(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

@@ -24,6 +24,8 @@ from fedscale.sweep.tuning.tuning_space import TuningSpace
 from tests.benchmarks.test_stored import command, score, store
 from tools.manual import leaderboards
 
+pytestmark = pytest.mark.final_table
+
 LAB = """
 import fedscale as fs
 from fedscale.report.notes import footnotes

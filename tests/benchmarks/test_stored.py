@@ -18,7 +18,7 @@ import fedscale as fs
 from fedscale.cli.main import cli
 from fedscale.config import benchmarks
 from fedscale.data import catalogue
-from fedscale.report import build, dispatch
+from fedscale.report import build
 from fedscale.report.figures import legends
 from fedscale.report.html import html_report
 from fedscale.report.values.view import SweepView
@@ -28,8 +28,10 @@ from fedscale.sweep.leaderboards import board_text, kept_baselines, leaderboard,
 from fedscale.sweep.options import run_command
 from fedscale.sweep.planning.request import Request
 from tests.support import records
-from tests.support.inline_tune import inline_tune
+from tests.support.inline_tune import inline_tune, without_table
 from tools.manual import leaderboards
+
+pytestmark = pytest.mark.final_table
 
 LAB = """
 import fedscale as fs
@@ -73,9 +75,8 @@ def store(folder, text, complete=False, expected=0):
 
     Unless it is `complete`, it also leaves out the controls and the second searches.
     """
-    with inline_tune(), pytest.MonkeyPatch.context() as patch:
+    with inline_tune(), without_table(), pytest.MonkeyPatch.context() as patch:
         patch.chdir(folder)
-        patch.setattr(dispatch, "report_of", lambda *_: lambda *_: [])
         for stage in () if complete else ("add_controls", "add_second_searches"):
             patch.setattr(leaderboard._Checks, stage, lambda _, stored: stored)
         status, output = command(text)

@@ -13,6 +13,8 @@ from fedscale.sweep.leaderboards import stored_images
 from tests.benchmarks.test_stored import command, store
 from tests.support import tiny_datasets
 
+pytestmark = pytest.mark.final_table
+
 LAB = """
 import fedscale as fs
 

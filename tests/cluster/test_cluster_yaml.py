@@ -54,14 +54,15 @@ def test_ray_validation_rejects_inconsistent_node_types():
 
 @each_cluster_file
 def test_token_authentication_is_on_and_the_dashboard_is_local(path):
+    from ray.autoscaler._private.commands import _ships_local_auth_token
+
     content = read(path)
     starts = [line for line in commands(content, "start") if "ray start" in line]
     assert len(starts) == 2 and all("RAY_AUTH_MODE=token" in line for line in starts)
     assert "--dashboard-host=127.0.0.1" in starts[0]
-    assert content["file_mounts"]["~/.ray/auth_token"] == "~/.ray/auth_token"
+    assert _ships_local_auth_token(content)
     assert "export RAY_AUTH_MODE=token" in " ".join(content["setup_commands"])  # `ray exec`
     assert all("0.0.0.0" not in line and "--num-gpus" not in line for line in starts)
-    assert "ray get-auth-token --generate" in path.read_text()
 
 
 @each_cluster_file
@@ -71,8 +72,7 @@ def test_nodes_install_the_pinned_project_with_extras(path):
     content = read(path)
     assert content["file_mounts"]["~/fedscale"] == "."
     installer, *install = [line for line in content["setup_commands"] if "pip install " in line]
-    newest_pip = {AWS: "--seed --python 3.14 ~/fedscale-venv)", OWN: "--upgrade pip"}
-    assert installer.endswith(newest_pip[path])
+    assert installer.endswith("--upgrade pip")
     assert len(install) == 1 and install[0].startswith("cd ~/fedscale && python -m pip install")
     assert "-c constraints.txt" in install[0] and install[0].endswith(EXTRAS)
     for package in re.findall(r" ([a-z0-9]+(?:[=<>!~]\S+)?)(?= )", install[0].split("txt")[1]):

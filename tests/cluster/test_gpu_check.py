@@ -5,7 +5,7 @@ import pytest
 from fedscale.cli import gpu_check, main
 from fedscale.cluster import capacity
 from fedscale.engine import client_actors
-from fedscale.models.builtin.cnn import Cnn
+from fedscale.models.fast.vmap import VmapPasses
 from fedscale.sweep.options import run_command
 from tests.support.fake_gpu import simulated_gpu
 
@@ -49,13 +49,13 @@ def test_every_family_agrees_with_the_cpu(doctor):
 
 @pytest.mark.slow
 def test_wrong_gradients_and_errors_are_reported(doctor, monkeypatch):
-    gradients = Cnn.gradients
+    gradients = VmapPasses.gradients
 
     def wrong(self, *args, **options):
         grads, losses = gradients(self, *args, **options)
         return grads * (0.5 if losses.is_cuda else 1), losses
 
-    monkeypatch.setattr(Cnn, "gradients", wrong)
+    monkeypatch.setattr(VmapPasses, "gradients", wrong)
     monkeypatch.setattr(gpu_check, "_compare_with_loop", lambda _: 1 / 0)
     status, report = doctor("server")
     assert status == 1

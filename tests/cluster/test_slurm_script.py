@@ -6,6 +6,7 @@ They cover what tests/integration/test_slurm.py cannot: many nodes, arrays, and 
 import os
 import re
 import subprocess
+import sys
 import tempfile
 import time
 from contextlib import suppress
@@ -21,11 +22,13 @@ SCRIPT = Path(__file__).parents[2] / "clusters" / "slurm.sh"
 RECORD = 'echo "${0##*/} $*" >> calls'
 STAND_INS = {
     "ray": f"""case $1 in
+        get-auth-token) echo secret ;;
         status) grep "ray start" calls | sed "s/.*/ 1 node_a/" ;;
         start) if [[ $BROKEN && $* == *$BROKEN* ]] && (($(wc -l < failures) < FAILURES)); then
                 echo "timed out" | tee -a failures; exit 1
             fi
             [[ -f ~/ray_bootstrap_config.yaml && -z ${{RAY_USAGE_STATS_REPORT_URL-x}} ]] || exit 1
+            [[ $RAY_AUTH_TOKEN == secret ]] || exit 1
             (sleep 600 & echo $! >> pids; {RECORD}; wait) &  # Ray's agents are grandchildren.
             echo $$ $! >> pids; exec sleep 600 ;;
     esac""",
@@ -42,7 +45,12 @@ STAND_INS = {
         done
         until wait; do :; done""",
     "hostname": "echo 10.0.0.1 172.17.0.1",
-    "python": f'{RECORD}; eval "$SWEEP"',
+    "python": f"""if [[ $1 == -c ]]; then
+            [[ $REAL_PYTHON ]] && exec $REAL_PYTHON "$@"
+            echo 20017; exit
+        fi
+        {RECORD}; eval "$SWEEP"
+    """,
     "fedscale": f'{RECORD}; eval "$SWEEP"',
 }
 STARTS = ': > "$FEDSCALE_PROGRESS_FILE"; '
@@ -146,6 +154,19 @@ def test_ray_gets_the_resources_of_the_job(submit, variables, gpus):
     head = submit("mine.py", **variables).calls[0]
     assert (option(head, "num-cpus"), option(head, "num-gpus")) == (8, gpus)
     assert option(head, "memory") + option(head, "object-store-memory") == 1500 * 2**20
+
+
+@pytest.mark.slow_except("True")
+@pytest.mark.parametrize("has_grpc", [True, False])
+def test_the_system_chooses_the_ports(submit, tmp_path, has_grpc):
+    (tmp_path / "grpc.py").write_text("" if has_grpc else "raise ImportError")
+    head, sweep = submit("mine.py", REAL_PYTHON=f"{sys.executable} -S").calls
+    port = option(head, "port")
+    assert port != 20017 and f" --address 127.0.0.1:{port} " in sweep
+    if has_grpc:
+        assert option(head, "ray-client-server-port") not in (0, 10001, port)
+    else:
+        assert "client-server" not in head
 
 
 LIMIT = {"STATE": "JobState=COMPLETING Reason=TimeLimit"}

@@ -31,6 +31,8 @@ EXAMPLES = {
     "algorithm.name=FILE.py:CLASS": "custom.py:Twice",
     "transform.name=FILE.py:CLASS": "custom.py:Half",
     "augment.name=FILE.py:NAME": "custom.py:turn",
+    "batch_transform.name=FILE.py:NAME": "torchvision.transforms.v2:MixUp",
+    "loss.name=FILE.py:NAME": "torch.nn:CrossEntropyLoss",
 }
 """Examples of the component names that are patterns."""
 
@@ -77,6 +79,7 @@ VALUES = {
     "data.label": "topic",
     "data.client": "topic",
     "data.group_by": "a",
+    "data.order_by": "a",
     "data.split_column": "part",
     "data.keep_columns": "ward_id",
     "data.exclude_columns": "b",
@@ -146,11 +149,13 @@ COMPANIONS = {
     "data.partition=natural": TABLE | ALL_SAMPLES,
     "data.label": TABLE,
     "data.group_by": TABLE,
+    "data.order_by": TABLE,
     "data.split_column": TABLE | {"data.name": "parts.csv"},
     "data.fold": {"data.folds": 3},
     "data.keep_columns": TABLE | {"data.name": "splits.csv"},
     "data.exclude_columns": TABLE,
     "data.exact_labels": TABLE,
+    "data.merge_labels": TABLE,
     "data.use_validation": TABLE | {"data.name": "splits.csv", "data.validation": 0.2},
     "data.test_client": TABLE | ALL_SAMPLES,
     "data.layout": TABLE | ALL_SAMPLES | {"data.name": "sites", "data.clients": 2},
@@ -233,6 +238,7 @@ SAME_RUN_ID = {
     "privacy.randomness=seed": "built-in datasets use the seed by default",
     "warm_start.name=saved": "`warm_start.path` already selects it",
     "data.exact_labels": "the data's hash tells whether any labels are merged",
+    "data.merge_labels": "the data's hash tells whether any labels are merged",
     "data.scale=none": "`auto` resolves to `none` for images",
     "task.name=causal_lm": "a causal language model makes this the default task",
 }

@@ -197,6 +197,7 @@ def example_files(tmp_path_factory):
 
 TABLE_SETTINGS = {
     "group_by": "ward_id",
+    "order_by": "a",
     "split_column": "split",
     "keep_columns": "ward_id",
     "exclude_columns": "b",
@@ -212,7 +213,7 @@ SETTINGS = [
     and not setting.startswith("synthetic_")  # tested below
     and slot != "warm_start"  # tested with saved runs, because only their weights count
     and setting not in ("layout", *TABLE_SETTINGS)  # tested below
-    and setting != "exact_labels"  # It changes only the hash of data with such labels.
+    and setting not in ("exact_labels", "merge_labels")  # Only the data's hash tells their effect.
     and setting != "pooled_variance"  # tested with the folds of a regression
     and setting != "test_client"  # tested with named clients
     and not setting.startswith("mask_")  # tested with masks
@@ -481,6 +482,7 @@ def test_overriding_with_the_default_changes_nothing(method):
     # These are refused, because they have no effect on the method.
     skipped += [key for key in run.ignored_settings if key.startswith(("regime.", "devices."))]
     skipped += run.ignored_settings.keys() & {"local.prompt_lr", "graph.resample", "graph.connect"}
+    skipped.append("devices.code")  # This labels a correction, and is no setting.
     for key, value in run.flat().items():
         if key not in skipped and value is not None:
             assert preset(method, overrides={key: value}) == run, key

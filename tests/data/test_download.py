@@ -128,18 +128,14 @@ def start(listing, code: str) -> subprocess.Popen:
 def test_concurrent_processes_download_once(svhn):
     server, listing, content, root = svhn
     server.behave = "slow"
-    code = (
-        "print('ready', flush=True); input()\n"
-        "print(sources.load('svhn', True)[1].tolist(), flush=True)"
+    code = (  # Forking saves four starts of Python.
+        "import multiprocessing, pooch, scipy.io\n"
+        "context = multiprocessing.get_context('fork'); barrier = context.Barrier(5)\n"
+        "def load(_): barrier.wait(); return sources.load('svhn', True)[1].tolist()\n"
+        "with context.Pool(5) as pool: print(pool.map(load, range(5), chunksize=1))"
     )
-    runs = [start(listing, code) for _ in range(5)]
-    for run in runs:
-        assert run.stdout.readline() == b"ready\n"
-    for run in runs:
-        run.stdin.write(b"\n")
-        run.stdin.flush()
-    answers = [run.communicate(timeout=120)[0] for run in runs]
-    assert answers == 5 * [f"{content[True][1].tolist()}\n".encode()]
+    answers, _ = start(listing, code).communicate(timeout=120)
+    assert answers == f"{5 * [content[True][1].tolist()]}\n".encode()
     assert sorted(server.requests) == ["/test_32x32.mat", "/train_32x32.mat"]
     assert {path.name for path in root.iterdir()} <= {"svhn", ".svhn.lock"}
 

@@ -38,8 +38,8 @@ def test_later_rows_count(first, later, mark, expected):
 
 
 def test_a_typo_is_found_by_the_share_of_rows_and_not_of_distinct_values():
-    with pytest.raises(BadDataError, match=f"'one' in row {FIRST_ROWS + 2} is not a number"):
-        parsing.parse_column("c", long_column("1", "", "one", "two", "three"))
+    with pytest.raises(BadDataError, match=f"'a' in row {FIRST_ROWS + 2} is not a number"):
+        parsing.parse_column("c", long_column("1", "", *"abcdefghijklmnopqrstuvwxyz"))
     assert parsing.parse_column("c", long_column("one", "1", "2", "3")).type == pa.string()
 
 

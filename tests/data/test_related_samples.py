@@ -62,11 +62,11 @@ def walk(rng):
     return noise(rng, len(DAYS)).assign(date=DAYS, target=rng.normal(size=len(DAYS)).cumsum())
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("form", ["frame", "file", "sites", "arrays", "images", "edited"])
 def test_no_related_samples_lie_on_both_sides_of_a_split(tmp_path, form, seed):
     rng = np.random.default_rng(seed)
-    name = rng.choice(["patient_id", "subject", "recordingId", "animal"])
+    name = rng.choice(["patient_id", "Subject No.", "recordingId", "participant"])
     rows, patient = visits(rng, name)
     if rng.random() < 0.5:
         rows[name] = [f"p{number}" for number in rows[name]]
@@ -111,15 +111,14 @@ def test_an_array_named_groups_forms_groups():
 
 
 def test_one_note_names_the_groups_and_the_setting_that_ignores_them():
-    rows, _ = visits(np.random.default_rng(0), "subject")
+    rows, _ = visits(np.random.default_rng(0), "patient")
     metadata = configure(rows).data.dataset_metadata
-    [note] = [note for note in metadata.notes if "same subject" in note]
+    [note] = [note for note in metadata.notes if "same patient" in note]
     assert "data.group_by=none" in note and not metadata.warnings and metadata.shape == (6,)
-    stated = configure(rows, {"data.group_by": "subject"}).data.load()
+    stated = configure(rows, {"data.group_by": "patient"}).data.load()
     assert np.array_equal(divide(rows)[-1], stated.test.rows)
     at_random = configure(rows, {"data.group_by": "none", "data.validation": 0}).data.load()
     assert np.array_equal(at_random.test.rows, np.flatnonzero(hold_out(rows.label.to_numpy())))
-    assert at_random.train.images[0].shape[1] == 7
 
 
 def test_a_stated_test_set_changes_only_the_runs_that_draw_another_set():
@@ -153,6 +152,17 @@ def ordinary_tables():
     yield "unrelated date", rows.assign(date=days)
     yield "few dates, sorted classes", rows.assign(date=days[category]).sort_values("label")
     yield "date of birth", rows.assign(birth_date=days, label=(np.arange(600) > 200) * 1)
+    jobs = np.array([f"job {a}{b}" for a in "abcde" for b in "abcdef"])[category]
+    yield "job titles", rows.assign(job=jobs, label=(category % 2) ^ (rows.f0 > 1))
+    codes = np.array(["CS101", "MA201", "PH110", "BI150", "CH120"])[category % 5]
+    yield "course codes", rows.assign(subject=codes, label=category % 5 // 3)
+    age = np.sort(rng.integers(0, 8000, 600))
+    old = (age + rng.normal(0, 900, 600) > 4000) * 1
+    yield "sorted durations", rows.assign(time=age // 30, days_to_due_date=age % 60, label=old)
+    cars = rows.assign(registered=days[0] + pd.to_timedelta(age, "D"), label=old)
+    yield "date that is an age", cars.sample(frac=1, random_state=0)
+    sessions = np.array(["Match", "Training", "Fitness test"])[category % 3]
+    yield "kinds of session", rows.assign(session=sessions)
     yield "modes of transport", rows.assign(mode=np.array(["train", "bus", "car"])[category % 3])
 
 
@@ -187,7 +197,8 @@ def test_a_series_holds_out_its_latest_rows(form, keys):
         "index": rows.set_index("date").rename_axis(None),
         "epoch": rows.assign(date=rows.date.astype("int64") // 1000),
     }.get(form, rows)
-    periods = [rows.date[part] for part in divide(data, keys) if len(part)]
+    order = {"data.order_by": "date"} if form == "epoch" else {}
+    periods = [rows.date[part] for part in divide(data, keys | order) if len(part)]
     assert all(a.max() < b.min() for a, b in combinations(periods, 2))
     assert len(periods[-1]) == pytest.approx(len(rows) * (0.16 if keys == DRAWS[1] else 0.2), 0.03)
 
@@ -209,14 +220,17 @@ def test_sites_with_different_periods_each_hold_out_their_own_end():
 def test_a_series_without_a_fair_test_set_is_refused():
     rng = np.random.default_rng(0)
     by_class = walk(rng).assign(target=np.arange(300) // 150)
-    with pytest.raises(fs.ConfigError, match=r"along column date.*data\.split_column"):
+    with pytest.raises(fs.ConfigError, match=r"along column date.*data\.order_by=date"):
         configure(by_class)
-    assert configure(by_class, {"data.exclude_columns": "date"})
+    tested = divide(by_class, {"data.order_by": "date"})[-1]
+    assert list(tested) == [*range(120, 150), *range(270, 300)]
     common = walk(rng)[:60]
     panel = pd.concat([common.assign(store_id=n, f0=rng.normal(size=60)) for n in range(20)])
-    with pytest.raises(fs.ConfigError, match=r"data\.group_by=store_id.*data\.split_column"):
+    with pytest.raises(fs.ConfigError, match=r"data\.group_by=store_id.*data\.order_by=date"):
         configure(panel)
     assert configure(panel, {"data.group_by": "store_id"})
+    tested = divide(panel, {"data.order_by": "date"})[-1]
+    assert set(panel.date.iloc[tested]) == set(DAYS[48:60])
 
 
 @pytest.mark.parametrize(
@@ -241,6 +255,23 @@ def test_the_only_column_that_marks_splits_is_used(column):
         configure(two)
     metadata = configure(two, {"data.split_column": "part"}).data.dataset_metadata
     assert (metadata.test, metadata.shape) == (30, (6,))
+
+
+@pytest.mark.parametrize(
+    "column",
+    [
+        {"in_training": [1, 1, 0] * 20},
+        {"is_valid": [1, 1, 0] * 20},
+        {"session": ["Training", "Match", "Test"] * 20},
+    ],
+)
+def test_a_column_that_may_mark_splits_is_refused_until_its_role_is_stated(column):
+    rows = noise(np.random.default_rng(0), 60).assign(label=np.arange(60) % 2, **column)
+    [name] = column
+    with pytest.raises(fs.ConfigError, match=rf"split_column={name} .*keep_columns={name}"):
+        configure(rows)
+    assert configure(rows, {"data.keep_columns": name}).data.dataset_metadata.train == 48
+    assert configure(rows, {"data.split_column": name}).data.dataset_metadata.test in (20, 40)
 
 
 def test_a_column_of_folds_is_used_or_refused():

@@ -90,7 +90,7 @@ def test_image_folders_state_their_groups(tmp_path):
     folder = tmp_path / "scans"
     write_images(folder, [f"s{n // 30}/c{n % 2}/p{n // 3 % 10}_{n}.png" for n in range(60)])
     layout = "{client}/{label}/{group}_*"
-    assert "add {group}" in summary(str(folder), layout="{client}/{label}/*")
+    assert "add {group}" in summary(str(folder), layout="{client}/{label}/*", group_by="none")
     for count, keys in [(10, {}), (10, {"folds": 5}), (20, {"group_by": "client+group"})]:
         dataset = configure(str(folder), layout=layout, **keys).load()
         train, test = (first_values(split) // 3 % count for split in (dataset.train, dataset.test))
@@ -157,18 +157,6 @@ def test_tables_mark_a_test_set_with_one_class():
     keys = {"backbone.name": "linear", "rounds": 1, "cpus_per_worker": 1}
     fs.run(fs.preset("fedavg", data=data, **keys), results="results")
     assert "The test set has a single class" in fs.compare("results").to_markdown()
-
-
-def test_a_feature_that_acts_as_an_id_forms_groups_whatever_its_name():
-    rng = np.random.default_rng(0)
-    effect = rng.normal(size=40)[PATIENT]
-    noise = rng.normal(size=600) / 5
-    for labels in (effect + noise, effect > 0):
-        for values in (PATIENT, [f"p{number}" for number in PATIENT]):
-            assert "rows with the same who" in summary(table(labels, who=values))
-    assert "rows with the same" not in summary(table(effect > 0, who=PATIENT), keep_columns="who")
-    for labels in (PATIENT + noise, PATIENT > 20, noise):
-        assert "rows with the same" not in summary(table(labels, age=PATIENT))
 
 
 def test_one_hot_features_beyond_the_memory_are_refused(monkeypatch):

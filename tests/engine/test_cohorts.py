@@ -150,7 +150,7 @@ def test_small_chunks_on_three_workers_equal_the_dense_layout(case, monkeypatch,
         dense = finish(start(config(method, **keys)))
     shrink_budgets(monkeypatch)
     run = config(method, workers=3, **keys)
-    chunked = finish(start(run))
+    chunked = finish(start(run, tmp_path / "uninterrupted"))
     assert bool(chunked.past["dense"]) == (case in DENSE)
     assert_close(chunked.payload(), dense.payload(), 2e-5)
     assert_same_tables(chunked, dense)
@@ -158,8 +158,7 @@ def test_small_chunks_on_three_workers_equal_the_dense_layout(case, monkeypatch,
     start(run, tmp_path / "resumed").advance()
     resumed = start(run, tmp_path / "resumed", resume=True)
     assert resumed.committed > 0
-    uninterrupted = finish(start(run, tmp_path / "uninterrupted"))
-    assert same(finish(resumed).payload(), uninterrupted.payload())
+    assert same(finish(resumed).payload(), chunked.payload())
     assert same(checkpoint.read(tmp_path / "resumed/tiny", run.run_id).payload, resumed.payload())
 
 

@@ -12,7 +12,6 @@ from fedscale.data.catalogue import Split
 from fedscale.engine import devices
 from fedscale.local import ondemand
 from fedscale.models import resizing
-from fedscale.models.builtin.cnn import Cnn
 from fedscale.models.full.preprocessing import InputTransform
 from fedscale.models.pretrained.specs import BackboneSpec
 from fedscale.models.prompted.fast import preprocess_images
@@ -82,9 +81,8 @@ def prompted_inputs(images, device):
 
 
 def cnn_inputs(images, device):
-    cnn = Cnn(2, 4, 1, (4,))
-    vars(cnn)["device"] = device
-    return cnn.inputs(images)
+    transform = InputTransform(shape=(1, 4, 4), has_images=True, averages_channels=True)
+    return transform.inputs(images, device)
 
 
 def mixed_inputs(images, device):

@@ -19,10 +19,10 @@ from fedscale.local import cohort, ondemand
 from fedscale.local.base import Train
 from fedscale.local.optimizers import Adam
 from fedscale.models.base import Nano
-from fedscale.models.builtin.cnn import Cnn
 from fedscale.models.prompted.fast import FastPrompted
 from fedscale.models.prompted.learner import PromptLearner
 from tests.support import languages
+from tests.support.cnn import cnn_learner
 from tests.support.fake_gpu import simulated_gpu
 
 SMALL = {
@@ -85,8 +85,8 @@ def test_steps_do_not_wait_for_the_gpu(kind):
     waits = []
     with simulated_gpu() as gpu:
         if kind == "cnn":
-            model = Cnn(5, widths=(4, 8), device=torch.device("cuda"))
-            start = model.initial(range(3), seed=0)
+            model = cnn_learner(5, 32, 3, (4, 8), "cuda")
+            start = model.initial(range(3), init="shared")
         elif kind in ("all", "lora"):
             keys = {**SMALL, "backbone": custom_model, "backbone.train": kind}
             run = fs.preset("fedavg", "offline", keys, spare=[])

@@ -12,11 +12,12 @@ import fedscale as fs
 from fedscale.engine import devices
 from fedscale.engine.errors import ClientFailedError
 from fedscale.engine.rounds.training import LocalTrainer
+from fedscale.local.batched import BatchedSteps
 from fedscale.models import memory
-from fedscale.models.builtin.cnn import Cnn
-from fedscale.models.fast import vmap
+from fedscale.models.fast.vmap import VmapPasses
 from fedscale.models.full import stacked
 from fedscale.models.full.stacked import Stacked
+from tests.support.cnn import cnn_learner
 from tests.support.fake_gpu import simulated_gpu
 
 FULL = "CUDA out of memory. Tried to allocate 512.00 MiB."
@@ -85,7 +86,7 @@ def assert_same_models(actual, expected):
 
 
 def test_smaller_passes_keep_the_result_and_call_hooks_once(monkeypatch):
-    expected, forward = run(local=Undeclared()), vmap._forward
+    expected, forward = run(local=Undeclared()), VmapPasses._vmap_forward
     CALLS.clear()
 
     def limited(*args, **options):
@@ -94,7 +95,7 @@ def test_smaller_passes_keep_the_result_and_call_hooks_once(monkeypatch):
             raise torch.OutOfMemoryError(FULL)
         return result
 
-    monkeypatch.setattr(vmap, "_forward", limited)
+    monkeypatch.setattr(VmapPasses, "_vmap_forward", limited)
     monkeypatch.setitem(stacked.CHUNK_VALUES, "cuda", 2**12)
     with simulated_gpu():
         actual = run(local=Undeclared())
@@ -124,10 +125,11 @@ def test_fewer_clients_train_together_if_smaller_passes_do_not_help(monkeypatch)
     settings = {"backbone": fs.preset("fedavg").backbone, "backbone.channels": "2-2"}
     expected = run(local=Undeclared(), **settings)
     CALLS.clear()
-    limit_clients(monkeypatch, Cnn, "gradients", 2)
+    limit_clients(monkeypatch, Stacked, "gradients", 2)
     with simulated_gpu():
         actual = run(local=Undeclared(), **settings)
-    assert CALLS == [4, 2, 2, 2, 2] and not memory.was_reduced()
+    # The stored state leaves the GPU before the groups shrink.
+    assert CALLS == [4, 4, 2, 2, 2, 2] and not memory.was_reduced()
     assert_same_models(actual, expected)
 
 
@@ -138,7 +140,8 @@ def test_fewer_clients_train_together_if_smaller_passes_do_not_help(monkeypatch)
 )
 def test_one_line_names_the_setting(share, advice, monkeypatch):
     settings = {"backbone": fs.preset("fedavg").backbone, "backbone.channels": "2-2"}
-    monkeypatch.setattr(Cnn, "gradients", mock.Mock(side_effect=torch.OutOfMemoryError(FULL)))
+    failing = mock.Mock(side_effect=torch.OutOfMemoryError(FULL))
+    monkeypatch.setattr(BatchedSteps, "_gradients", failing)
     monkeypatch.setattr(devices, "reserved_share", lambda device: share)
     monkeypatch.setattr(torch.cuda, "set_per_process_memory_fraction", limit := mock.Mock())
     expected = f"^round 1, client 0: the GPU ran out of memory; {re.escape(advice)}.*$"
@@ -147,7 +150,7 @@ def test_one_line_names_the_setting(share, advice, monkeypatch):
             run(local=Undeclared(), **settings)
         with pytest.raises(ClientFailedError, match=expected):
             fs.run(fs.preset(TooLarge, **SMALL, backbone=normalized))
-    assert CALLS == [4, 2, 1]  # The dense layout would train all four clients again.
+    assert CALLS == [4, 4, 2, 1]  # The dense layout would train all four clients again.
     assert limit.call_args == (mock.call(0.24) if share < 1 else None)
 
 
@@ -159,7 +162,9 @@ def test_pass_sizes_follow_the_share_of_the_card(gigabytes, share, factor, monke
     monkeypatch.setattr(devices, "reserved_share", lambda device: share)
     monkeypatch.setattr(torch.cuda, "set_per_process_memory_fraction", mock.Mock())
     monkeypatch.setattr(torch.cuda, "mem_get_info", lambda device: (0, gigabytes * 1e9))
-    cpu, gpu = (Cnn(10, device=torch.device(name)) for name in ("cpu", "cuda"))
+    cpu, gpu = (cnn_learner(2, 4, 1, (2,)) for _ in range(2))
+    gpu.device = torch.device("cuda")
+    gpu.network._activations_per_sample = 64
     before = cpu._samples_per_pass(), gpu._samples_per_pass()
     devices.configure_memory("cuda")
     assert (cpu._samples_per_pass(), gpu._samples_per_pass()) == (before[0], factor * before[1])

@@ -12,6 +12,7 @@ from fedscale.engine import blocks, client_actors, scheduling
 from fedscale.engine.context import RunContext
 from fedscale.engine.rounds.execution import StepExecutor
 from fedscale.engine.rounds.server import Upload
+from fedscale.merge.mean import Mean
 from tests.support.fake_gpu import simulated_gpu
 
 SMALL = {"rounds": 1, "data.clients": 2, "data.train_size": 10, "data.test_size": 10}
@@ -33,10 +34,10 @@ def test_arrays_of_one_dtype_share_a_transfer(limit, waits, monkeypatch):
     }
     with simulated_gpu() as gpu:
         tensors = blocks.views(block, "cuda")
-        assert gpu.waits == waits
+        assert gpu.waits == 0
         assert all(x.is_cuda and x.storage_offset() % 64 == 0 for x in tensors.values())
         returned = blocks.arrays(tensors | {"host": torch.ones(2)})
-        assert gpu.waits == 2 * waits
+        assert gpu.waits == waits
     assert [*returned] == [*block, "host"]
     for name, value in block.items():
         np.testing.assert_array_equal(returned[name], value, strict=True)
@@ -56,15 +57,24 @@ PRIVACY = {"privacy.clip": 0.05, "privacy.noise": 0.05}
 MODEL_BYTES = 4 * 7850
 
 
+def summed_on_gpu(sums, models, *args, accumulate=Mean._accumulate, **options):
+    totals = {name: total.cuda() for name, total in sums.items()}
+    accumulate(totals, {name: rows.cuda() for name, rows in models.items()}, *args, **options)
+    sums |= {name: total.cpu() for name, total in totals.items()}
+
+
 def compare(settings, monkeypatch, method="fedavg"):
     """Return the waits of a run's last round, and the number of models that it copies to the host.
 
     The result must equal that of processing the updates on the CPU. Both runs train on the GPU,
     because other rounding in training would change which of two almost equal values top-k keeps.
+    For the same reason, both sum compressed updates there.
     """
     config = fs.preset(method, "offline", {**SAMPLED, "backbone": linear, **settings}, spare=[])
     with simulated_gpu(), monkeypatch.context() as patch:
         patch.setattr(RunContext, "device_for", lambda *_: "cpu")
+        if "compression.name" in settings:
+            patch.setattr(Mean, "_accumulate", staticmethod(summed_on_gpu))
         expected, submit, counts = fs.run(config), StepExecutor.submit, []
 
     def counted(self, step):
@@ -99,9 +109,9 @@ def compare(settings, monkeypatch, method="fedavg"):
     ],
     ids=lambda settings: "-".join(map(str, settings.values())),
 )
-def test_only_the_global_model_leaves_the_gpu(settings, monkeypatch):
+def test_no_model_leaves_the_gpu(settings, monkeypatch):
     waits, models = compare(settings, monkeypatch)
-    assert waits <= 20 and models == 1
+    assert waits <= 10 and models == 0
 
 
 class Plain(fs.Algorithm):
@@ -112,7 +122,7 @@ class Plain(fs.Algorithm):
 
 @pytest.mark.slow
 def test_the_models_of_an_algorithm_are_clipped_and_summed_on_the_gpu(monkeypatch):
-    assert compare({"algorithm": Plain(), **PRIVACY}, monkeypatch)[1] == 2  # One float64 sum
+    assert compare({"algorithm": Plain(), **PRIVACY}, monkeypatch)[1] == 0
 
 
 @pytest.mark.slow
@@ -125,7 +135,7 @@ def test_compressed_robust_gossip_agrees_with_the_cpu(monkeypatch):
 def test_updates_that_exceed_a_group_are_aggregated_on_the_cpu(monkeypatch):
     monkeypatch.setitem(scheduling.CHUNK_BYTES, "cuda", MODEL_BYTES)
     settings = {"merge.name": "median", "regime.participation": 1}
-    assert compare(settings, monkeypatch)[1] == 12
+    assert compare(settings, monkeypatch)[1] == 12 + 1  # The updates and the global model
 
 
 class NumpyTopK(fs.Compression):

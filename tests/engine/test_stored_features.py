@@ -1,7 +1,5 @@
 """Features on disk give the results of computed ones, and each is computed once."""
 
-import re
-
 import numpy as np
 import pytest
 import safetensors.torch
@@ -11,7 +9,6 @@ import fedscale as fs
 from fedscale.data.builtin.sources import cache_directory
 from fedscale.engine import context, stored_features
 from fedscale.local.ondemand import preprocess_rows
-from fedscale.sweep.execution.watchdog import Watchdog
 
 SMALL = {"data.name": "fashion", "data.train_size": 50, "data.test_size": 10, "data.clients": 2}
 SMALL |= {"data.partition": "iid", "head.lam": 1.0, "precision": "float32"}
@@ -64,18 +61,6 @@ def test_nothing_is_stored_with_prompts_or_by_default(computed_blocks, monkeypat
     assert computed_blocks("fedopal", **{"local.steps": 1}) == 0
     monkeypatch.delenv("FEDSCALE_STORE_FEATURES")
     assert computed_blocks() == 0
-
-
-@pytest.mark.slow
-def test_a_sweep_prints_the_stored_blocks(cache, one_cpu, monkeypatch, capsys):
-    def relay(watchdog, trial_id):
-        watchdog._relay_progress(watchdog._watched[trial_id], now=0)
-
-    monkeypatch.setenv("FEDSCALE_STORE_FEATURES", "1")
-    monkeypatch.setattr(Watchdog, "note_result", relay)  # The run can end between two checks.
-    sweep = fs.Sweep("afl", seeds=1, overrides=SMALL | {"data.train_size": 520})
-    sweep.run(address="local")
-    assert re.search("stored the features of (512|520) of 520 images", capsys.readouterr().out)
 
 
 def test_blocks_may_arrive_in_any_order(computed_blocks, monkeypatch):

@@ -23,6 +23,7 @@ SAMPLED = {"workers": 2, "regime.clients_per_round": 5}
 RUNS = {
     "dfrost": lambda: config(rounds=4, eval_every=2, workers=2),
     "scaffold": lambda: tabular.config("scaffold", **SAMPLED),
+    "averaged": lambda: tabular.config("dpsgd", workers=2, **{"weight_averaging.name": "swa"}),
     "algorithm": lambda: tabular.config(algorithm=Noisy(), backbone=network, **SAMPLED),
 }
 
@@ -67,6 +68,7 @@ def kill_before(monkeypatch, pool, stage):
         ("scaffold", 1, "train_cohort"),
         ("scaffold", 1, "inventory"),
         ("algorithm", 1, "update_server"),
+        ("averaged", 1, "update_averages"),
     ],
 )
 def test_killed_worker_changes_nothing(pool, method, commits, stage, tmp_path, monkeypatch):

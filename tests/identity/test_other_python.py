@@ -1,7 +1,5 @@
 """Runs with custom code that another version of Python has stored are reused, unless it differs."""
 
-import json
-import sys
 from pathlib import Path
 
 import pytest
@@ -61,14 +59,6 @@ def run_id(method="mine.py:Mine"):
     return fs.run(fs.preset(method, **SMALL), results="results").config.run_id
 
 
-def drop_portable_hashes():
-    """Leave only what release 0.10 has recorded of each version."""
-    for path in Path("results").glob("*/_versions/*.json"):
-        use = json.loads(path.read_text())
-        del use["python"], use["portable_code"]
-        path.write_text(json.dumps(use))
-
-
 def stored(name="main"):
     runs = fs.load(f"results/{name}", "runs", replaced=True)
     return runs[["run_id", "start", "seconds", "version_status"]].to_numpy().tolist()
@@ -103,57 +93,16 @@ def test_other_values_and_edits_give_new_runs(change, change_python, monkeypatch
 @pytest.mark.slow
 @pytest.mark.usefixtures("without_ray")
 @pytest.mark.parametrize("options", ["", "--tune 2"])
-@pytest.mark.parametrize("is_older_release", [False, True])
-def test_a_sweep_trains_only_its_new_seed(options, is_older_release, change_python):
+def test_a_sweep_trains_only_its_new_seed(options, change_python):
     write_method()
     assert sweep(f"mine.py:Mine --seeds 0 {options}") == 0
     before = stored()
     trials = stored("main-validation") if options else None
-    if is_older_release:
-        drop_portable_hashes()
     change_python()
     assert sweep(f"mine.py:Mine --seeds 0,1 {options}") == 0
     assert stored()[:1] == before and [run[-1] for run in stored()] == ["current"] * 2
     assert fs.load("results/main", "runs")["algorithm.code"].nunique() == 1
     assert not options or stored("main-validation") == trials
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("without_ray")
-@pytest.mark.parametrize(
-    "scale",
-    [
-        FROM_ENVIRONMENT,
-        '2.0\nif os.environ["SCALE"] == "3":\n    SCALE = 3.0',
-        f"2.0\nF = fs if {FROM_ENVIRONMENT} > 5 else F",
-    ],
-    ids=["computed", "assigned again", "chosen module"],
-)
-def test_equal_files_of_an_older_release_prove_nothing_about_computed_values(scale, change_python):
-    write_method(scale)
-    assert sweep("mine.py:Mine --seeds 0") == 0
-    drop_portable_hashes()
-    change_python()
-    assert sweep("mine.py:Mine --seeds 0") == 0
-    assert len(stored()) == 2
-
-
-@pytest.mark.slow
-def test_an_older_release_is_not_reused_if_a_script_may_have_set_a_constant(
-    change_python, monkeypatch
-):
-    write_method()
-    monkeypatch.syspath_prepend(Path.cwd())
-    monkeypatch.delitem(sys.modules, "mine", raising=False)
-    import mine
-
-    monkeypatch.setitem(sys.modules, "mine", sys.modules.pop("mine"))  # It is removed afterwards.
-    mine.SCALE = 3.0
-    original = run_id(mine.Mine)
-    drop_portable_hashes()
-    change_python()
-    mine.SCALE = 2.0
-    assert run_id(mine.Mine) != original
 
 
 def test_a_decorator_of_pytorch_keeps_the_portable_hash_that_earlier_releases_stored():

@@ -80,7 +80,6 @@ def laptop():
         cloud.account(Path(root)) as laptop,
     ):
         create_project(laptop.project)
-        laptop.ray("get-auth-token", "--generate")
         laptop.ray("up", "-y", "cluster.yaml")
         yield laptop
 

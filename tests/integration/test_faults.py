@@ -23,6 +23,7 @@ import pytest
 import fedscale
 from fedscale.core.machine import cpu_count, total_memory
 from fedscale.store.io.files import StoreError
+from tests.support import fork_server
 from tests.support.inline_tune import inline_tune
 from tests.support.tiny_run import untimed
 
@@ -115,8 +116,10 @@ class FakeMemory:
         self.total_kb = total_memory() // 1024 - 1  # Ray would prefer an equal limit of a cgroup.
         self.path.touch()
         self.set_available(0.9)
-        mount = f'mount --bind {shlex.quote(str(path))} /proc/meminfo && exec "$@"'
-        self.launcher = ["unshare", "--map-root-user", "--mount", "sh", "-c", mount, "sh"]
+        mount = f"mount --bind {shlex.quote(str(path))} /proc/meminfo"
+        # Only the memory monitor must see the file, so the workers can be forked outside.
+        script = f'{mount} && {fork_server.ALLOW_THIS_MOUNT_NAMESPACE} && exec "$@"'
+        self.launcher = ["unshare", "--map-root-user", "--mount", "sh", "-c", script, "sh"]
         if not shutil.which("unshare") or subprocess.run([*self.launcher, "true"]).returncode:
             pytest.skip("needs a mount namespace")
 
@@ -166,7 +169,7 @@ class SweepProcess:
     def run_inline(self, *flags):
         """Run the script to its end in this process, for steps that test no signal or crash."""
         self.set_marker(None)
-        with inline_tune(), pytest.MonkeyPatch.context() as patch:
+        with inline_tune(table=False), pytest.MonkeyPatch.context() as patch:
             patch.chdir(self.folder)
             patch.setattr(sys, "argv", ["study.py", "--address", "local", *flags])
             with redirect_stdout(io.StringIO()) as stdout, pytest.raises(SystemExit) as ended:
@@ -197,6 +200,15 @@ class SweepProcess:
 
     def descendants(self):
         return psutil.Process(self.process.pid).children(recursive=True)
+
+    def trial_processes(self):
+        """Return the sweep's trial processes. Those that were forked are not its descendants."""
+        return [
+            process
+            for process in psutil.process_iter(["cmdline", "cwd"])
+            if process.info["cwd"] == str(self.folder)
+            and " ".join(process.info["cmdline"] or ()).startswith(TRIAL_TITLES)
+        ]
 
     def run_out_of_memory(self, memory, marker, again=False):
         """Make Ray's memory monitor kill the process that waits at a marker; return its title."""
@@ -234,6 +246,13 @@ def undisturbed(tmp_path_factory):
     return sweep
 
 
+@pytest.fixture
+def own_workers(monkeypatch):
+    """Start workers as the sweep's descendants, so that its signals reach them."""
+    monkeypatch.delenv(fork_server.VARIABLE, raising=False)
+
+
+@pytest.mark.usefixtures("own_workers")
 def test_sigint_and_sigterm_stop_gracefully_and_the_sweep_resumes(sweep, undisturbed):
     """Ctrl-C and batch systems signal the whole process group; `kill` signals only the driver."""
     signals = [(os.killpg, signal.SIGINT), (os.kill, signal.SIGTERM), (os.killpg, signal.SIGTERM)]
@@ -252,6 +271,7 @@ def test_sigint_and_sigterm_stop_gracefully_and_the_sweep_resumes(sweep, undistu
     sweep.assert_results_equal(undisturbed)
 
 
+@pytest.mark.usefixtures("own_workers")
 def test_second_sigint_stops_immediately_and_leaves_no_processes(sweep):
     sweep.start()
     sweep.wait_for_more_rounds()
@@ -334,11 +354,10 @@ def test_sweep_completes_after_kills_by_signals_and_by_the_memory_monitor(sweep,
     for _ in range(2):
         sweep.wait_for_more_rounds(2)
         killed = 0
-        for process in sweep.descendants():
+        for process in sweep.trial_processes():
             with suppress(psutil.NoSuchProcess):
-                if " ".join(process.cmdline()).startswith(TRIAL_TITLES):
-                    process.kill()
-                    killed += 1
+                process.kill()
+                killed += 1
         assert killed
     (sweep.folder / "slow").unlink()
     assert "reset" in sweep.run_out_of_memory(memory, "receiving", again=True)

@@ -13,13 +13,13 @@ import pytest
 
 from tests.support import cloud, first_day, gpu_turns
 
-GPUS, RUNS = 3, 6
+GPUS, RUNS = 2, 6
 FEWER_RUNS = {"merge.epsilon": "0.01", "rounds": 1}
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
-def test_three_of_eight_gpus_are_granted_and_all_train():
+def test_two_of_eight_gpus_are_granted_and_all_train():
     if not cloud.is_available():
         pytest.skip(f"needs user namespaces and {', '.join(cloud.TOOLS)}")
     commands = [
@@ -45,5 +45,5 @@ def test_the_lockstep_holds_a_run_while_another_gpu_idles_and_runs_wait(tmp_path
     assert may_train == [False, True, False, False, True]
 
 
-def test_the_guide_gives_the_command_that_prints_the_drivers_output():
-    assert first_day.DRIVER_OUTPUT in first_day.GUIDE.read_text()
+def test_the_manual_gives_the_command_that_prints_the_drivers_output():
+    assert first_day.DRIVER_OUTPUT in first_day.REFERENCE.read_text()

@@ -1,5 +1,6 @@
 """Ray actors train on fractions of a simulated GPU, driven from a head node without one."""
 
+import os
 from pathlib import Path
 
 import numpy as np
@@ -23,7 +24,7 @@ def limits(tmp_path_factory):
     sessions.import_ray()
     options = {"runtime_env": {"worker_process_setup_hook": f"{gpu_workers.__name__}.set_up"}}
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PYTHONPATH", str(Path(__file__).parents[2]))
+        patch.setenv("PYTHONPATH", str(Path(__file__).parents[2]), prepend=os.pathsep)
         patch.setenv("GPU_LIMITS", str(folder))
         patch.setenv("RAY_enable_worker_prestart", "0")
         patch.setenv("RAY_prestart_worker_first_driver", "0")

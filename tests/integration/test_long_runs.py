@@ -11,6 +11,9 @@ import psutil
 import pytest
 
 import fedscale
+from fedscale.cli.main import cli
+from fedscale.store.parquet import packs
+from fedscale.sweep.options import run_command
 from tests.engine.test_methods import config
 from tests.engine.test_methods import run as start
 from tests.support.tiny_run import finish
@@ -20,6 +23,15 @@ pytestmark = [
     pytest.mark.timeout(900),
     pytest.mark.usefixtures("small_transformers"),
 ]
+
+RUNS, PACK_SIZE = 36, 20
+WITH_SMALL_PACKS = f"""
+from fedscale.cli.main import main
+from fedscale.store.parquet import packs
+
+packs.SIZE = {PACK_SIZE}
+main()
+"""
 
 
 def resident():
@@ -52,26 +64,25 @@ def test_memory_is_flat_over_20_runs_in_one_process():
     assert growth(samples) < 10, samples
 
 
-def test_hundreds_of_runs_survive_a_kill(tmp_path):
+def test_packed_and_unpacked_runs_survive_a_kill(tmp_path, without_ray, monkeypatch):
     """Every run is stored exactly once, although the sweep and its child processes are killed."""
-    command = [sys.executable, "-m", "fedscale.cli", "sweep", "dpsgd", "--address", "local"]
-    command += ["--workers", "0", "--seeds", ",".join(map(str, range(220))), "--name", "many"]
-    command += ["--results", str(tmp_path), "rounds=1", "eval_every=1"]
-    command += ["data.clients=4", "data.train_size=80", "data.test_size=10", "graph.name=ring"]
-    command += ["backbone.name=linear", "data.partition=iid"]
+    monkeypatch.setattr(packs, "SIZE", PACK_SIZE)
+    words = ["sweep", "dpsgd", "--address", "local", "--workers", "0", "--seeds", f"0-{RUNS - 1}"]
+    words += ["--name", "many", "--results", str(tmp_path), "rounds=1", "eval_every=1"]
+    words += ["data.clients=4", "data.train_size=80", "data.test_size=10", "graph.name=ring"]
+    words += ["backbone.name=linear", "data.partition=iid"]
+    command = [sys.executable, "-c", WITH_SMALL_PACKS, *words]
     driver = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
-    for _ in range(120):
-        assert driver.stdout.readline()
+    assert any(f"run {PACK_SIZE + 2}/{RUNS}" in line for line in driver.stdout)
     children = psutil.Process(driver.pid).children(recursive=True)
     for process in [psutil.Process(driver.pid), *children]:
         with suppress(psutil.NoSuchProcess):
             process.kill()
     driver.communicate()
     assert driver.returncode == -9
-    done = subprocess.run(command, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
+    assert run_command(cli, words) == 0
     runs = fedscale.load(tmp_path / "many", "runs")
-    assert sorted(runs["seed"]) == list(range(220)) and (runs["status"] == "completed").all()
-    assert sorted(fedscale.load(tmp_path / "many")["seed"]) == list(range(220))
-    assert len(pd.read_parquet(tmp_path / "many" / "rounds")) == 220
+    assert sorted(runs["seed"]) == list(range(RUNS)) and (runs["status"] == "completed").all()
+    assert sorted(fedscale.load(tmp_path / "many")["seed"]) == list(range(RUNS))
+    assert len(pd.read_parquet(tmp_path / "many" / "rounds")) == RUNS
     assert len(list((tmp_path / "many" / "rounds").iterdir())) <= 4

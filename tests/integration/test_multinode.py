@@ -13,7 +13,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
-import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -29,7 +28,7 @@ from fedscale.engine import client_actors
 from tests.algorithms.examples import Noisy, Picky, network
 from tests.support import tabular
 from tests.support.cluster import SMALL_NODE, private_cluster
-from tests.support.tiny_run import KEYS, ONE_DOMAIN, config
+from tests.support.tiny_run import KEYS, config
 
 HEAD = Machine(2, 0)
 GPU = Machine(4, 1)
@@ -244,24 +243,20 @@ def test_the_last_output_of_a_dead_process_comes_from_its_node(cluster):
 
 
 @pytest.mark.slow
-def test_two_node_run_matches_a_single_process(cluster):
-    two = config(workers=2, cpus_per_worker=3, gpus_per_worker="0", rounds=1, **ONE_DOMAIN)
-    result = fedscale.run(two, address=cluster.address)
-    assert result.summary["threads"] == 3  # as requested, regardless of OMP_NUM_THREADS
-    single = fedscale.run(config(rounds=1, gpus_per_worker="0", **ONE_DOMAIN))
-    for key, value in single.payload.items():
-        np.testing.assert_allclose(result.payload[key], value, atol=1e-4)
-
-
-@pytest.mark.slow
-def test_an_algorithm_gives_identical_results_on_two_nodes(cluster):
+def test_an_algorithm_gives_identical_results_on_two_nodes(cluster, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
     keys = {"algorithm": Noisy(), "backbone": network, "gpus_per_worker": "0"}
     # A node has room for one such worker only.
-    single = tabular.config(**keys, cpus_per_worker=3, **{"regime.clients_per_round": 5})
-    results = fedscale.run(single), fedscale.run(single, workers=2, address=cluster.address)
-    assert results[0].server_state() == results[1].server_state()
-    assert results[0].clients.equals(results[1].clients)
-    assert results[0].client_state(11) == results[1].client_state(11)
+    run = tabular.config(**keys, cpus_per_worker=3, **{"regime.clients_per_round": 5})
+    single = fedscale.run(run)
+    two = fedscale.run(run, workers=2, address=cluster.address, results="out/of")
+    assert two.summary["threads"] == 3  # as requested, regardless of OMP_NUM_THREADS
+    assert single.server_state() == two.server_state()
+    assert single.clients.equals(two.clients)
+    assert single.client_state(11) == two.client_state(11)
+    # Other nodes have other working directories, so the orchestrator must run on the driver's.
+    stored = fedscale.load(tmp_path / "out/of/runs", "runs")
+    assert stored[["run_id", "status"]].to_numpy().tolist() == [[run.run_id, "completed"]]
 
 
 @pytest.mark.slow
@@ -397,8 +392,12 @@ def test_non_ray_server_is_rejected(foreign_servers, monkeypatch, tmp_path):
     for address in foreign_servers:
         with pytest.raises(ConfigError, match=f"address={address}: no cluster answers there; run"):
             sessions.resolve(address)
-        (tmp_path / "ray" / "ray_current_cluster").write_text(address)
-        assert sessions.resolve("auto") == "local"
+    silent, other_program = foreign_servers
+    (tmp_path / "ray" / "ray_current_cluster").write_text(other_program)
+    assert sessions.resolve("auto") == "local"
+    (tmp_path / "ray" / "ray_current_cluster").write_text(silent)  # It may be a busy head node.
+    with pytest.raises(ConfigError, match=f"cannot join .* {silent}: no cluster answers there"):
+        sessions.resolve("auto")
 
 
 def test_dead_named_cluster_does_not_fall_back_to_local(monkeypatch):
@@ -419,13 +418,3 @@ def test_dead_named_cluster_does_not_fall_back_to_local(monkeypatch):
 def test_gpu_assignment_is_left_to_ray():
     for path in (Path(sessions.__file__).parent).rglob("*.py"):
         assert "CUDA_VISIBLE_DEVICES" not in path.read_text(), path
-
-
-@pytest.mark.slow
-def test_local_results_folder_is_written_on_the_driver_node(cluster, tmp_path, monkeypatch):
-    """Other nodes have different working directories, so the orchestrator must run on this one."""
-    monkeypatch.chdir(tmp_path)
-    run = tabular.config(rounds=1, eval_every=1, workers=2, gpus_per_worker=0)
-    result = fedscale.run(run, address=cluster.address, results="out/of")
-    assert fedscale.load(tmp_path / "out" / "of" / "runs")["run_id"].tolist() == [run.run_id]
-    assert result.summary["status"] == "completed"

@@ -15,8 +15,6 @@ import pytest
 import fedscale as fs
 from fedscale.cli.main import cli
 from fedscale.core import privacy_key
-from fedscale.engine import client_actors
-from fedscale.engine.worker import ClientWorker
 from fedscale.sweep.options import run_command
 from tests.support.inline_tune import inline_tune
 from tests.support.tiny_run import untimed
@@ -47,12 +45,6 @@ COMMAND = (
     "data.clients=4 backbone.name=linear regime.participation=0.5 rounds=4 eval_every=1 "
     "privacy.name=dp_sgd privacy.epsilon=2 --seeds 0 --workers 2 --address local --name main"
 ).split()
-
-
-def two_workers_in_this_process(*_):
-    pool = client_actors.InlinePool(1, "cpu")
-    pool.workers = [ClientWorker(1, "cpu") for _ in range(2)]
-    return pool
 
 
 def holders(folder, secrets):
@@ -104,8 +96,7 @@ def test_a_killed_sweep_with_two_workers_resumes_exactly(cache, scratch, tmp_pat
     before = fs.load("results/main")
     assert before["round"].tolist() == [1, 2]
 
-    with inline_tune(), pytest.MonkeyPatch.context() as patch:
-        patch.setattr(client_actors, "make_pool", two_workers_in_this_process)
+    with inline_tune():
         assert run_command(cli, COMMAND) == 0
         assert run_command(cli, [*COMMAND, "--results", "undisturbed"]) == 0
     assert fs.load("results/main")["train_seconds"][:2].equals(before["train_seconds"])

@@ -1,6 +1,7 @@
 """A sweep on a dataset with random transforms resumes exactly, and agrees across workers."""
 
 import os
+import runpy
 import signal
 import subprocess
 import sys
@@ -13,6 +14,7 @@ import pytest
 
 import fedscale as fs
 from tests.support.augmented import write_folder
+from tests.support.inline_tune import inline_tune
 from tests.support.tiny_run import untimed
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -71,13 +73,21 @@ def start(workers, results, scratch):
         )
 
 
+def run_in_this_process(workers, results):
+    with inline_tune(), pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sys, "argv", ["script.py", str(workers), results])
+        patch.syspath_prepend(Path.cwd())
+        runpy.run_path("script.py", run_name="__main__")
+    del sys.modules["project"]
+
+
 def test_a_killed_sweep_resumes_exactly_and_two_workers_agree(cache):
     write_folder(Path("photos"), 60, side=12)
     Path("project.py").write_text(PROJECT)
     Path("script.py").write_text(SCRIPT)
     Path("wait").touch()
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as scratch:
-        process = start(1, "resumed", scratch)
+        process = start(2, "resumed", scratch)
         try:
             while Path("wait").exists():
                 assert process.poll() is None, Path("output").read_text()
@@ -86,14 +96,14 @@ def test_a_killed_sweep_resumes_exactly_and_two_workers_agree(cache):
             if process.poll() is None:
                 os.killpg(process.pid, signal.SIGKILL)
                 process.wait()
-        before = fs.load("resumed/main")
-        assert before["round"].tolist() == [1, 2]
-        for workers, results in ((1, "resumed"), (1, "whole"), (2, "two")):
-            assert start(workers, results, scratch).wait() == 0, Path("output").read_text()
+    before = fs.load("resumed/main")
+    assert before["round"].tolist() == [1, 2]
+    for workers, results in ((2, "resumed"), (2, "whole"), (1, "one")):
+        run_in_this_process(workers, results)
 
-    resumed, whole, two = (fs.load(f"{name}/main") for name in ("resumed", "whole", "two"))
+    resumed, whole, one = (fs.load(f"{name}/main") for name in ("resumed", "whole", "one"))
     assert resumed["train_seconds"][:2].equals(before["train_seconds"])
     assert whole["round"].tolist() == [1, 2, 3, 4]
     pd.testing.assert_frame_equal(untimed(resumed), untimed(whole), check_exact=True)
-    assert two["run_id"].equals(whole["run_id"])
-    assert two["loss"].tolist() == pytest.approx(whole["loss"].tolist(), abs=1e-5)
+    assert one["run_id"].equals(whole["run_id"])
+    assert one["loss"].tolist() == pytest.approx(whole["loss"].tolist(), abs=1e-5)

@@ -15,7 +15,7 @@ from fedscale.cluster.capacity import Machine
 from fedscale.config import ConfigError
 from fedscale.store.parquet import reading
 from tests.support import tabular
-from tests.support.tiny_run import ONE_DOMAIN, config, finish, untimed, words
+from tests.support.tiny_run import ONE_DOMAIN, config, finish, untimed
 
 
 @pytest.fixture(scope="module")
@@ -29,10 +29,7 @@ def test_workers_match_an_in_process_run_and_leave_the_callers_session_open(inli
 
     with sessions.session("local"):
         before = ray.get_runtime_context().get_job_id()
-        for workers in (1, 2):
-            agree(fedscale.run(config(workers=workers, **ONE_DOMAIN)), inline)
-        scaffold = tabular.config("scaffold", **{"regime.clients_per_round": 5})
-        agree(fedscale.run(scaffold, workers=2), fedscale.run(scaffold, workers=0))
+        agree(fedscale.run(config(workers=2, **ONE_DOMAIN)), inline)
         assert ray.is_initialized() and ray.get_runtime_context().get_job_id() == before
     assert not ray.is_initialized()
 
@@ -101,16 +98,16 @@ def test_long_temporary_folders_are_avoided(monkeypatch, tmp_path):
     deep.mkdir()
     monkeypatch.delenv("RAY_TMPDIR", raising=False)
     monkeypatch.setenv("TMPDIR", str(deep))
-    result = fedscale.run(tabular.config(workers=1, rounds=1), address="local")
+    run = tabular.config("scaffold", **{"regime.clients_per_round": 5})
+    result = fedscale.run(run, workers=1, address="local")
     assert result.summary["status"] == "completed"
+    agree(result, fedscale.run(run))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method, where", [("dpsgd_pt", "round 2"), ("ssdfl", "initial gradients")])
-def test_a_divergence_in_a_worker_is_one_line(method, where, tmp_path):
-    huge = {"local.lr": 1e30, "local.prompt_lr": 1e30, "local.steps": 0, "local.batch_size": 99}
-    small = {"dpsgd_pt": [word for word in words(**huge) if "merge." not in word]}
-    keys = small.get(method, ["local.lr=1e30", "rounds=1", "data.train_size=60"])
+def test_a_divergence_in_a_worker_is_one_line(tmp_path):
+    method, where = "ssdfl", "initial gradients"
+    keys = ["local.lr=1e30", "rounds=1", "data.train_size=60"]
     command = [sys.executable, "-m", "fedscale.cli", "run", method, *keys, "workers=1"]
     places = ["--address", "local", "--results", str(tmp_path)]
     done = subprocess.run([*command, *places], capture_output=True, text=True, timeout=240)

@@ -87,7 +87,6 @@ def laptop():
 
 def test_own_machines_join_with_the_token_and_leave_again(laptop, monkeypatch):
     file = str(laptop.file)
-    laptop.ray("get-auth-token", "--generate")
     laptop.ray("up", "-y", file)
     assert laptop.ray("get-head-ip", file).split()[-1] == HEAD
 

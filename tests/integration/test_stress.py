@@ -19,6 +19,7 @@ import pytest
 from fedscale.store.io.files import StoreError
 from fedscale.store.parquet import reading
 from tests.support import records
+from tests.support.small_sweeps import SMALL
 from tests.support.tiny_run import ONE_DOMAIN, config, finish, orchestrator, same, untimed, words
 
 pytestmark = pytest.mark.usefixtures("small_transformers")
@@ -227,12 +228,12 @@ def test_reads_are_consistent_during_concurrent_writes(tmp_path):
     assert temporary_files(tmp_path) == []
 
 
-def sweep(script, results):
+def sweep(name, results, rounds):
     return subprocess.Popen(
         [
-            *(sys.executable, str(ROOT / "sweeps" / script), "--results", str(results)),
-            *("--address", "local", "--workers", "0", "--seeds", "0"),
-            *words(rounds=2, eval_every=1, **ONE_DOMAIN),
+            *(sys.executable, "-m", "fedscale.cli", "sweep", "fedavg", "--name", name),
+            *("--results", str(results), "--address", "local", "--workers", "0", "--seeds", "0"),
+            *(f"rounds={rounds}", "eval_every=1", *SMALL.split()),
         ],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
@@ -242,25 +243,25 @@ def sweep(script, results):
 
 @pytest.mark.slow
 def test_only_sweeps_with_different_names_run_concurrently(tmp_path):
-    first = sweep("dfrost_eps.py", tmp_path)
+    first = sweep("first", tmp_path, rounds=100)
     limit = time.monotonic() + 120
-    while not list(tmp_path.glob("dfrost_eps/_live/*/rounds-*")) and time.monotonic() < limit:
+    while not list(tmp_path.glob("first/_live/*/rounds-*")) and time.monotonic() < limit:
         time.sleep(0.05)
     first.send_signal(signal.SIGSTOP)  # It could otherwise end before the second one has started.
     try:
-        before = {path.name for path in tmp_path.glob("dfrost_eps/_live/*")}
-        other, again = sweep("dfrost_lambda.py", tmp_path), sweep("dfrost_eps.py", tmp_path)
+        before = {path.name for path in tmp_path.glob("first/_live/*")}
+        other, again = sweep("other", tmp_path, rounds=1), sweep("first", tmp_path, rounds=100)
         error = again.communicate(timeout=120)[1]
         assert first.poll() is None
         assert again.returncode == 2 and error.count("\n") == 1, error
         assert "another sweep is writing to" in error
-        assert before and before <= {path.name for path in tmp_path.glob("dfrost_eps/_live/*")}
+        assert before and before <= {path.name for path in tmp_path.glob("first/_live/*")}
     finally:
         first.send_signal(signal.SIGCONT)
     for process in (first, other):
         assert process.communicate(timeout=280)[1] == ""
         assert process.returncode == 0
-    for name in ("dfrost_eps", "dfrost_lambda"):
+    for name in ("first", "other"):
         runs = reading.load(tmp_path / name, "runs")
         assert (runs["status"] == "completed").all()
         assert reading.completed_run_ids(tmp_path, name) == set(runs["run_id"])

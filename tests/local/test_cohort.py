@@ -228,14 +228,18 @@ def test_client_streams_match_numpy_seeding(seed, clients):
 
 @pytest.mark.parametrize("limit", [0, 1, 5])
 @pytest.mark.parametrize("size", [1, 4, 100])
-def test_schedule_matches_per_client_batches(size, limit):
+@pytest.mark.parametrize("tile_size", [1, 2, 6])
+def test_schedule_matches_per_client_batches(size, limit, tile_size):
     rows = np.split(np.arange(sum(SIZES), dtype=np.int32)[::-1], np.cumsum(SIZES)[:-1])
     active, local = np.arange(6) != 3, Train(batch_size=size, epochs=3, steps=limit)
     schedule = BatchSchedule(rows, active, local, client_streams(1, "batches", 2, range(6)))
     actual = [[] for _ in rows]
-    for indices, counts in schedule:
-        for position, batch in enumerate(np.split(indices, np.cumsum(counts)[:-1])):
-            actual[schedule.order[position]].append(batch.tolist())
+    for tile, batches in schedule.tiles(tile_size, torch.device("cpu")):
+        for batch in batches:
+            assert batch.first_client == tile.start
+            assert batch.device_rows.tolist() == batch.rows.tolist()
+            for position, indices in zip(tile, batch.device_rows.split(batch.counts), strict=False):
+                actual[schedule.order[position]].append(indices.tolist())
     options = {"batch_size": size, "limit": limit, "seed": 1, "round": 2}
     for c in range(6):
         expected = cohort.batches(rows[c], epochs=3 * active[c], client=c, **options)

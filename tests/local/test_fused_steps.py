@@ -9,8 +9,9 @@ import torch.nn.functional as F
 
 import fedscale as fs
 from fedscale.local import cohort
-from fedscale.local.batched import BatchedTraining
+from fedscale.local.batched import BatchedSteps
 from fedscale.local.optimizers import SGD
+from fedscale.models.fast.vmap import VmapPasses
 from fedscale.models.group_loss import GroupLoss
 from tests.models.full.test_direct import (
     convolutional,
@@ -84,7 +85,7 @@ def check_two_rounds(prepared, sgd, own_loss=False):
 
 @pytest.fixture
 def only_fused_steps(monkeypatch):
-    monkeypatch.delattr(BatchedTraining, "_step_gradients")
+    monkeypatch.delattr(BatchedSteps, "_step_gradients")
 
 
 @pytest.mark.parametrize(("momentum", "decay", "norm"), [*itertools.product((0, 0.8), repeat=3)])
@@ -102,12 +103,13 @@ def test_fused_steps_of_other_models(
 ):
     monkeypatch.setattr("fedscale.models.fast.direct.CACHE_BYTES", 160_000)
     prepared = prepare(make)
-    prepared[0]._samples_per_training_pass = lambda: samples_per_pass
+    prepared[0]._path.samples_per_pass = lambda whole_batch: max(whole_batch, samples_per_pass)
     check_two_rounds(prepared, ALL_SETTINGS, own_loss)
 
 
 @pytest.mark.parametrize("make", [mlp, hooked])
 def test_clients_have_their_own_losses_with_vmap_and_on_the_plain_path(make):
     prepared = prepare(make)
-    prepared[0]._direct = None
+    if not prepared[0].plain_reason:
+        prepared[0]._path = VmapPasses(prepared[0])
     check_two_rounds(prepared, ALL_SETTINGS, own_loss=True)

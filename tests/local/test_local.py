@@ -12,7 +12,7 @@ import torch.nn.functional as F
 
 import fedscale
 from fedscale.data import catalogue
-from fedscale.models.builtin.cnn import Cnn
+from tests.support.cnn import ReferenceCnn
 
 SMALL = {
     "data.clients": 5,
@@ -58,7 +58,7 @@ class Reference:
         self.rows = run.data.rows(train.labels, train.domains, run.seed)
         samples = np.array([len(local) for local in self.rows])
         self.steps = list(run.regime.steps(run, {"samples": samples}, 1))
-        cnn = Cnn(num_classes=10, image_size=28, channels=1, widths=(3,))
+        cnn = ReferenceCnn(10, 28, 1, (3,), torch.float32)
         start = {k: v[0].double() for k, v in cnn.initial([0], seed=run.seed).items()}
         self.shapes = {k: v.shape for k, v in start.items()}
         self.start = torch.cat([v.flatten() for v in start.values()])
@@ -196,7 +196,8 @@ def d2(r):
 
 
 def test_d2():
-    assert_follows("d2", d2, graph=Tree(resample=False))
+    # With some seeds, rounding changes the choice of a ReLU or of the pooling on some processors.
+    assert_follows("d2", d2, graph=Tree(resample=False), seed=5)
 
 
 def test_ditto_evaluates_personal_models():

@@ -5,6 +5,7 @@ import torch.nn.functional as F
 
 from fedscale.config import ConfigError, preset
 from fedscale.core.payload import Payload
+from fedscale.local import optimizers
 from fedscale.local.base import Train
 from fedscale.local.cohort import CohortData, train
 from fedscale.local.optimizers import SGD, Adam
@@ -84,7 +85,7 @@ def test_updating_a_prefix_matches_updating_all_clients(name):
 class OneLayer:
     """A linear model with one weight matrix per client."""
 
-    random, num_classes = False, 2
+    random, num_classes, device = False, 2, torch.device("cpu")
 
     def gradients(self, payload, inputs, labels, counts, **_):
         w = payload["w"].clone().requires_grad_()
@@ -153,6 +154,8 @@ class AddsState(SGD):
 
 def test_reassigned_tensors_count_as_in_place_updates():
     class QuadraticLearner:
+        device = torch.device("cpu")
+
         def gradients(self, payload, inputs, labels, counts, **options):
             return payload.trained * 0.1, torch.zeros(len(counts))
 
@@ -203,3 +206,17 @@ def test_errors_name_the_invalid_setting(words):
         preset("dpsgd_pt", "offline", typed)
     assert str(error.value).startswith(f"optimizer.{key}={value}: ")
     assert "\n" not in str(error.value)
+
+
+def test_the_mixed_optimizer_takes_the_same_steps_client_by_client(monkeypatch):
+    start, *grads = torch.randn(4, 3, 5)
+    results = []
+    for threshold in (1, 100):
+        monkeypatch.setattr(optimizers, "_MIN_WEIGHTS_ALONE", threshold)
+        params = Payload(w=start.clone())
+        moments = Payload({"b.w": torch.zeros(3, 5), "start.w": start})
+        moments |= {"mu": torch.tensor([0, 0.5, 0]), "rho": torch.tensor([0, 0, 0.9])}
+        for step, grad in enumerate(grads, 1):
+            optimizers.Mixed().update(params, {"w": grad}, moments, {"w": 0.1}, step)
+        results.append(params | moments)
+    torch.testing.assert_close(*results)

@@ -3,7 +3,9 @@
 import json
 import shlex
 from functools import partial
+from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -92,6 +94,99 @@ def test_methods_keep_their_corrections(method, make, name, options):
     for choice in [f"torch.optim:{name}", *built_in]:
         run = config(method, keys | {"optimizer.name": choice})
         assert_equals_plain_loop(run, partial(getattr(optim, name), **options), make)
+
+
+def slow_body(params, lr):
+    params = list(params)
+    groups = [{"params": params[-2:]}, {"params": params[:-2], "lr": lr / 10, "momentum": 0.8}]
+    return optim.SGD(groups, lr, momentum=0.5)
+
+
+def fixed_body_rate(params, lr, body_lr=0.02):
+    params = list(params)
+    return optim.SGD([{"params": params[-2:]}, {"params": params[:-2], "lr": body_lr}], lr)
+
+
+def undecayed_biases(params, lr):
+    params = list(params)
+    biases = {"params": [each for each in params if each.ndim == 1], "weight_decay": 0}
+    return optim.AdamW([{"params": [each for each in params if each.ndim > 1]}, biases], lr)
+
+
+def two_peaks(optimizer):
+    momenta = {"base_momentum": [0.5, 0.7], "max_momentum": [0.6, 0.9]}
+    return schedulers.OneCycleLR(optimizer, [0.1, 0.02], ROUNDS, pct_start=0.4, **momenta)
+
+
+@pytest.mark.slow_except("fedavg-slow_body-two_peaks-*")
+@pytest.mark.parametrize("carry", [False, True])
+@pytest.mark.parametrize(
+    ("method", "make_optimizer", "make"),
+    [
+        ("fedavg", slow_body, two_peaks),
+        ("fedprox", slow_body, restarts),
+        ("dpsgd", undecayed_biases, two_peaks),
+        ("fedavg", fixed_body_rate, multistep),
+        (Training, slow_body, two_peaks),
+    ],
+)
+def test_each_parameter_group_follows_the_scheduler(method, make_optimizer, make, carry):
+    run = config(method, {KEY: make, "optimizer": make_optimizer, "optimizer.carry": carry})
+    assert_equals_plain_loop(run, make_optimizer, make)
+
+
+def test_a_built_in_schedule_reaches_a_group_with_a_fixed_rate():
+    run = config("fedavg", {KEY: "cosine", "optimizer": fixed_body_rate})
+    cosine = partial(schedulers.CosineAnnealingLR, T_max=ROUNDS)
+    assert_equals_plain_loop(run, fixed_body_rate, cosine)
+
+
+@pytest.mark.parametrize(
+    ("make_optimizer", "schedule", "is_corrected"),
+    [
+        (fixed_body_rate, "cosine", True),
+        (fixed_body_rate, "constant", False),
+        (slow_body, "cosine", False),
+        (slow_body, restarts, True),
+        (undecayed_biases, restarts, False),
+    ],
+)
+def test_only_corrected_groups_change_the_run_id(make_optimizer, schedule, is_corrected):
+    run = fs.preset("fedavg", optimizer=make_optimizer, **{KEY: schedule})
+    assert bool(run.flat().get("local.code")) == is_corrected
+    assert not run.replace({KEY: "constant"}).flat().get("local.code")
+
+
+@pytest.mark.slow
+def test_a_scheduler_may_take_the_epoch():
+    from timm.scheduler import CosineLRScheduler
+
+    def cosine(optimizer):
+        return CosineLRScheduler(optimizer, t_initial=ROUNDS, warmup_t=2, warmup_lr_init=0.001)
+
+    def stepping_by_epoch(optimizer):
+        scheduler, epochs = cosine(optimizer), count(1)
+        return SimpleNamespace(step=lambda: scheduler.step(next(epochs)))
+
+    assert_equals_plain_loop(config("fedavg", {KEY: cosine}), optim.SGD, stepping_by_epoch)
+
+
+def warming_up(optimizer, steps=1000):
+    return schedulers.LinearLR(optimizer, 0.001, total_iters=steps)
+
+
+def test_a_short_trial_may_end_within_its_warm_up():
+    for rounds, steps in [(2, 1000), (8, 20)]:
+        assert fs.preset("fedavg", rounds=rounds, **{KEY: warming_up, "scheduler.steps": steps})
+
+
+def decaying_biases_only(optimizer):
+    return schedulers.LambdaLR(optimizer, [lambda round: 1, lambda round: 0.5**round])
+
+
+def two_equal_groups(params, lr):
+    params = list(params)
+    return optim.SGD([{"params": params[:-1]}, {"params": params[-1:]}], lr)
 
 
 @pytest.mark.usefixtures("small_transformers")
@@ -214,6 +309,10 @@ def test_a_stored_configuration_never_executes_its_schedule():
         ("fedavg", {KEY: cyclic}, "set optimizer.momentum=0.9, or pass cycle_momentum=False"),
         ("fednova", {KEY: cyclic, "optimizer.momentum": 0.9}, "takes to be constant"),
         ("decentlam", {KEY: pausing}, "by which algorithm.name=decentlam divides"),
+        ("fedavg", {KEY: warming_up}, "over 300 steps, but the scheduler steps only 30 times"),
+        ("scaffold", {"optimizer": fixed_body_rate, "optimizer.body_lr": 0.01}, "its own learning"),
+        ("scaffold", {"optimizer": two_equal_groups, KEY: decaying_biases_only}, "one schedule"),
+        ("scaffold", {"optimizer": two_equal_groups, KEY: cyclic}, "a parameter momentum"),
         ("fedavg", {KEY: "multistep"}, "use constant, cosine, step, or a function"),
         ("fedavg", {KEY: "missing.py:f"}, "local.lr_schedule=missing.py:f: missing.py"),
         ("fedavg", {KEY: multistep, "scheduler.gama": 1}, "did you mean scheduler.gamma"),

@@ -258,7 +258,7 @@ def test_every_spelling_gives_the_same_run():
     [
         ("scaffold", keys("torch.optim:RMSprop"), "needs optimizer.name=sgd.*torch.optim:RMSprop"),
         ("scaffold", keys(optim.SGD, momentum=0.9, dampening=0.1), "needs optimizer"),
-        ("scaffold", keys(with_faster_head), "needs optimizer"),
+        ("scaffold", keys(with_faster_head), "has its own learning rate"),
         ("fednova", keys(Counting), "needs optimizer.name=sgd.*Counting"),
         ("mime", keys(optim.Adagrad), "needs optimizer.name=sgd.*Adagrad"),
         ("fedavg", keys("torch.optim:RMSProp"), "no such optimizer; use .*RMSprop"),

@@ -17,10 +17,10 @@ from fedscale.local import cohort
 from fedscale.local.base import Train
 from fedscale.local.optimizers import SGD
 from fedscale.merge import coboosting, dense
-from fedscale.models.builtin.cnn import Cnn
+from tests.support.cnn import ReferenceCnn, cnn_learner
 
 FAST = settings(max_examples=25, deadline=None)
-CNN = Cnn(5, 8, 1, (6, 7), dtype=torch.float64)
+CNN = ReferenceCnn(5, 8, 1, (6, 7))
 TEMPERATURES = {dense: 20.0, coboosting: 4.0}
 METHODS = pytest.mark.parametrize("method", [dense, coboosting], ids=["dense", "coboosting"])
 TINY = {
@@ -160,7 +160,7 @@ def test_generator_matches_torch_modules(batch):
 
 @pytest.mark.parametrize("size", [1, 2, 3, 5, 8, 13, 28])
 def test_generated_images_fit_the_network(size):
-    cnn = Cnn(3, size, 3, (4,))
+    cnn = ReferenceCnn(3, size, 3, (4,), torch.float32)
     drawn = dense.draw_generator(cnn, 3, np.random.default_rng(0))
     images = dense.generate(drawn, torch.randn(2, 256), cnn)
     assert images.shape == (2, 3, size, size)
@@ -422,12 +422,12 @@ def test_steps_of_the_student_can_be_limited(method, monkeypatch):
 @pytest.fixture(scope="module")
 def digits():
     """Three clients trained on a third of the digits each, and the test images."""
-    cnn = Cnn(10, 8, 1, (16, 32))
+    cnn = cnn_learner(10, 8, 1, (16, 32))
     (images, labels), (test, answers) = offline.digits(True), offline.digits(False)
     rows = np.array_split(np.random.default_rng(0).permutation(len(labels)), 3)
     payload = cohort.train(
         cnn,
-        cnn.initial(range(3), seed=0),
+        dense.Cnn(cnn).initial(range(3), seed=0),
         cohort.CohortData(cnn.inputs(images), torch.tensor(labels), rows),
         Train(lr=0.05, epochs=15, batch_size=20),
         SGD(momentum=0.9),
@@ -445,7 +445,7 @@ def test_student_learns_digits_without_real_data(method, digits):
     cnn, payload, test, answers = digits
     assert cnn.evaluate(payload, test, answers)[0].sum(1).min() > 0.9 * len(answers)
     student = method.distil(
-        cnn,
+        dense.Cnn(cnn),
         payload,
         [467, 467, 466],
         epochs=16,

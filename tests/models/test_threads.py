@@ -14,7 +14,6 @@ from torch import nn
 
 import fedscale as fs
 from fedscale.models import passes
-from fedscale.models.builtin import cnn
 from fedscale.models.full import stacked
 from fedscale.models.prompted import learner as prompts
 from tests.support.tiny_run import config, same, untimed
@@ -95,8 +94,7 @@ SETTINGS = {
 )
 def test_results_are_identical_for_any_number_of_cpus(run, monkeypatch):
     monkeypatch.setattr(prompts, "STEP_VALUES", (2**12, 2**18))
-    for learner in (cnn, stacked):
-        monkeypatch.setitem(learner.CHUNK_VALUES, "cpu", 2**10)
+    monkeypatch.setitem(stacked.CHUNK_VALUES, "cpu", 2**10)
     passes._pool.cache_clear()
     one, three = (fs.run(run.replace({"cpus_per_worker": count})) for count in (1, 3))
     # Only the fast paths use the thread pool, because a plain module may have side effects.

@@ -5,6 +5,7 @@ import torch
 
 import fedscale as fs
 from fedscale.engine.problems import load_problem
+from fedscale.models.builtin.convnet import initial_weights
 from fedscale.papers import PAPERS
 from fedscale.papers.report.experiments import Experiments
 from fedscale.papers.report.selection import Selection
@@ -83,7 +84,7 @@ def test_initial_weights_have_the_range_of_pytorchs_initializers(conv_init):
     settings = {"backbone.conv_init": conv_init, "backbone.channels": "64-64"}
     config = fs.preset("ssdfl", **settings)
     learner = config.backbone.learner(config, load_problem(config), "float32", "cpu")
-    stacked = learner.initial([0], seed=0)
+    stacked = initial_weights(learner, [0], seed=0, init="shared")
     of_run = {name: weights[0] for name, weights in stacked.items()}
     of_new_model = learner._module_factory(of_run).build().state_dict()
 
@@ -93,7 +94,7 @@ def test_initial_weights_have_the_range_of_pytorchs_initializers(conv_init):
     bound = expected.weight.abs().max().item()
     for weights in of_run, of_new_model:
         assert weights["conv2.weight"].abs().max().item() == pytest.approx(bound, rel=0.01)
-        assert weights["head.weight"].abs().max() <= learner.width**-0.5
+        assert weights["head.weight"].abs().max() <= weights["head.weight"].shape[1] ** -0.5
 
 
 @pytest.mark.slow

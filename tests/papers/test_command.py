@@ -75,7 +75,7 @@ def test_the_cost_includes_the_nodes_of_the_autoscaler(reproduce, without_ray, m
     monkeypatch.setattr(sessions, "resolve", lambda address: "the head node")
     monkeypatch.setattr(capacity, "autoscaler_nodes", lambda _: [capacity.Machine(16, 4)] * 2)
     status, output = reproduce("dfrost table2 --dry-run")
-    assert status == 0 and "on 8 GPUs" in output and "23 hours" in output
+    assert status == 0 and "on 8 GPUs" in output and "21 hours" in output
     assert "svhn: " in output and not Path("results").exists()
 
 
@@ -96,7 +96,8 @@ def test_an_interrupted_table_ends_with_the_same_report(reproduce, without_ray, 
 
     monkeypatch.setattr(Trial, "step", interrupted)
     assert reproduce(line)[0] == 130
-    assert reproduce(f"{line} --no-train")[0] == 0
+    status, output = reproduce(f"{line} --no-train")
+    assert status == 0 and "19 of 20 runs are not complete" in " ".join(output.split())
     assert "19 of 20 runs are not complete" in report("ssdfl")
     assert reproduce(line)[0] == reproduce(f"{line} --results whole")[0] == 0
     assert report("ssdfl") == report("ssdfl", "whole") and "not complete" not in report("ssdfl")

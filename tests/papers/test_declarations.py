@@ -1,15 +1,19 @@
 """Every cell resolves without a network, to the settings that its paper states."""
 
+import json
 import socket
+from dataclasses import asdict
 
 import pytest
 
 import fedscale as fs
 from fedscale.engine.problems import check_partition
+from fedscale.models.prompted.text import Text
 from fedscale.papers import PAPERS
 from fedscale.papers.report.experiments import Experiments
-from fedscale.sweep.estimates import operations
+from fedscale.sweep.estimates import model_cost, operations
 from tests.support.fake_gpu import simulated_gpu
+from tools.manual import model_costs
 from tools.manual.published import resolve_command
 
 STATED = {
@@ -146,13 +150,39 @@ def test_the_cost_follows_the_limits_on_evaluated_clients_and_student_steps():
 
 def test_the_cost_counts_the_operations_of_the_model():
     def flops(method, settings):
-        return operations.forward_flops(fs.preset(method, "paper", settings))
+        cost = model_cost.of(fs.preset(method, "paper", settings))
+        return cost.preparation_flops + cost.forward_flops
 
     narrow = flops("ssdfl", {"backbone.channels": "8-16"})
-    assert narrow == 18 * (1 * 8 * 28**2 + 8 * 16 * 14**2)
+    assert narrow == 18 * (1 * 8 * 28**2 + 8 * 16 * 14**2) + 2 * 16 * 7**2 * 10
     assert flops("ssdfl", {}) > 35 * narrow
-    # ViT-B/16 is known to need 17.6 billion multiply-adds.
-    assert flops("afl", {}) == pytest.approx(2 * 17.6e9, rel=0.02)
+
+
+@pytest.mark.slow
+def test_the_costs_of_the_papers_models_are_recorded():
+    """After a failure, run `python -m tools.manual.model_costs`."""
+    recorded = json.loads(model_cost.RECORD.read_text())
+    runs = model_costs.runs_by_name()
+    assert recorded.keys() == runs.keys()
+    for model in ("cnn", "timm:resnet18", "vit_b32"):
+        name = next(name for name in runs if f"backbone.name={model} " in name)
+        assert asdict(model_cost.measure(runs[name])) == pytest.approx(recorded[name], rel=0.05)
+    # The blocks of ViT-B/32 have 85 million float32 weights, some of which are held twice.
+    assert 4 * 85e6 < recorded[name]["frozen_bytes"] < 4 * 100e6
+
+
+def test_other_kinds_of_prompts_do_not_get_the_recorded_cost(monkeypatch):
+    class Mine(fs.Prompts):
+        pass
+
+    monkeypatch.setattr(model_cost, "_results", {})
+    monkeypatch.setattr(model_cost, "_try_to_measure", lambda run: "measured")
+    run = fs.preset("fedopal", "paper")
+    assert model_cost.of(run)
+    custom = run.replace({"prompts": Mine(count=run.prompts.count)})
+    text = run.model_copy(update={"prompts": Text(count=run.prompts.count)})
+    for other in (custom, text):
+        assert model_cost.why_unknown(other) == "measured"
 
 
 @pytest.mark.slow_except("dfrost")
@@ -164,7 +194,7 @@ def test_the_cpu_scale_tests_the_headline_claim_with_fresh_seeds(name):
     assert paper.headline_claim in table.claims
     for cell in experiments.claim_cells(table, paper.headline_claim).values():
         assert cell.has_paper_dataset and not cell.has_paper_settings
-        assert operations.forward_flops(cell.config)
+        assert model_cost.of(cell.config)
     rows = {row for item in (table, *paper.items) for row in item.rows}
     for tuning in paper.scales["cpu"].tunings:
         assert {*tuning.rows} <= rows

@@ -1,6 +1,7 @@
 """Only experiments that could confirm a claim judge it, and their tables say what ran."""
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -38,13 +39,6 @@ def headline_verdict(results):
 def released_results(experiments):
     recorded = json.loads(Path(__file__).with_name(f"{experiments.name}-0.8.json").read_text())
     return Results(experiments, recorded["values"])
-
-
-def test_the_runs_of_the_earlier_cpu_scale_keep_their_numbers_and_get_no_verdict():
-    results = released_results(Experiments(PAPERS["dfrost"], "cpu").earlier())
-    outcomes = verdicts.judge_all(results, results.experiments.reported_items)
-    assert {verdict.text for *_, verdict in outcomes} == {verdicts.UNTESTABLE}
-    assert headline_verdict(results).interval.estimate == pytest.approx(-5.205)
 
 
 @pytest.mark.slow
@@ -94,6 +88,12 @@ def test_every_rate_needs_a_worse_one_on_both_sides(scores, is_testable, tmp_pat
     if is_testable:
         results, _ = invent(TABLE2, scale="cpu", overrides={"local.lr": 0.5})
         assert headline_verdict(results).objection == "the command replaces the tuned local.lr"
+
+        paper = PAPERS["dfrost"]
+        flawed = replace(paper.scales["cpu"], objection="the prompts cannot move")
+        monkeypatch.setitem(PAPERS, "dfrost", replace(paper, scales={"cpu": flawed}))
+        results, _ = invent(TABLE2, scale="cpu")
+        assert headline_verdict(results).objection == "the prompts cannot move"
 
 
 @pytest.mark.parametrize("scale", ["paper", "cpu", "offline"])

@@ -1,7 +1,6 @@
 """Tuning the cpu scale, recording its runs in pieces, and the generated pages."""
 
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
@@ -85,24 +84,8 @@ def small_scale(empty_manual, cache, without_ray, monkeypatch):
             **changes,
         )
         monkeypatch.setitem(PAPERS, "ssdfl", replace(paper, scales={"cpu": scale}))
-        return scale
 
     return declare
-
-
-@pytest.mark.slow
-def test_a_folder_of_an_earlier_design_is_still_reported(small_scale):
-    def reports(*options):
-        line = "reproduce ssdfl --scale cpu --rows sDFL --seeds 20"
-        assert run_command(cli, [*line.split(), *options]) == 0
-        return sorted(path.read_text() for path in Path("results").rglob("report.md"))
-
-    earlier = small_scale(summary="An old design.")
-    (original,) = reports()
-    small_scale(width=8, summary="The new design.", earlier=earlier)
-    assert reports("--no-train") == [original]
-    old, new = reports()
-    assert old == original and "The new design." in new and "not complete" not in new
 
 
 @pytest.mark.slow
@@ -143,32 +126,10 @@ def small_paper(empty_manual, cache, without_ray, monkeypatch):
     small |= {"backbone.channels": "4", "rounds": 2}
     paper = PAPERS["ssdfl"]
     changes = {"settings": {**paper.settings, **small}, "items": paper.items[:1]}
-    paper = replace(paper, **changes, earlier=replace(paper.earlier, **changes))
+    paper = replace(paper, **changes)
     monkeypatch.setitem(PAPERS, "ssdfl", paper)
     monkeypatch.setenv("RAY_ADDRESS", "local")
     return paper
-
-
-@pytest.mark.slow
-def test_runs_from_before_the_calibration_keep_their_report(small_paper, monkeypatch, capsys):
-    def reports(*options):
-        line = "reproduce ssdfl --rows pDFL --columns mild,tau_r=3 --seeds 0"
-        assert run_command(cli, [*line.split(), *options]) == 0
-        return {path.read_text() for path in Path("results").rglob("report.md")}
-
-    monkeypatch.setitem(PAPERS, "ssdfl", small_paper.earlier)
-    (original,) = reports()
-    monkeypatch.setitem(PAPERS, "ssdfl", small_paper)
-    assert reports("--no-train") == reports("--dry-run") == {original}
-    assert "earlier design are not reused" in capsys.readouterr().out
-
-    earlier = "backbone.conv_init=pytorch local.lr=0.01 regime.bound=0 regime.gamma=0"
-    (restored,) = reports(*earlier.split()) - {original}
-    assert "he → pytorch; local.lr 0.02 → 0.01" in restored
-    assert "earlier design" not in capsys.readouterr().out
-    assert len(fs.load("results/reproduce/ssdfl-paper", "runs")) == 1
-    assert original in reports()
-    assert len(fs.load("results/reproduce/ssdfl-paper", "runs")) == 2
 
 
 @pytest.mark.slow

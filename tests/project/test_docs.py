@@ -165,10 +165,15 @@ def test_documented_command_is_accepted(page, line, reader, monkeypatch, capsys)
 def test_the_dolly_commands_train_and_export_an_adapter(cache, tmp_path, capsys):
     """Run them in order, with a tiny model and dataset in place of the downloads."""
     model = languages.write_architecture(tmp_path / "model", "llama", max_position_embeddings=512)
-    pairs = enumerate((a, b) for a in languages.WORDS for b in languages.WORDS[:10])
+    pairs = ((n, a, b) for n, a in enumerate(languages.WORDS) for b in languages.WORDS[:10])
     rows = [
-        {"instruction": f"{a} {b}", "context": "", "response": b, "category": f"topic {n % 4}"}
-        for n, (a, b) in pairs
+        {
+            "instruction": f"{a} {b}",
+            "context": "",
+            "response": b,
+            "category": f"topic {n % 4}",
+        }
+        for n, a, b in pairs
     ]
     Path("dolly.jsonl").write_text("\n".join(map(json.dumps, rows)))
     for line in DOLLY_COMMANDS:

@@ -24,7 +24,12 @@ PAGES = [
     *sorted(ROOT.glob("docs/guide/*.md")),
     *sorted(ROOT.glob("docs/reference/*.md")),
 ]
-USERS_SETTINGS = {"algorithm.api_token", "optimizer.alpha", "optimizer.betas"} | {
+USERS_SETTINGS = {
+    "algorithm.api_token",
+    "loss.label_smoothing",
+    "optimizer.alpha",
+    "optimizer.betas",
+} | {
     f"metric.{option}"
     for option in ("average", "beta", "labels", "pos_label", "weights", "zero_division")
 }

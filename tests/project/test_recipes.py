@@ -21,10 +21,8 @@ ROOT = Path(__file__).parents[2]
 BLOCKS = re.findall(r"```python\n(.*?)```", (ROOT / "docs/reference/records.md").read_text(), re.S)
 ADDED_VALUES = {
     "dfrost_eps": 0.03,
-    "dfrost_lambda": 0.5,
     "fedopal_mu": 2.0,
     "ssdfl_taua": 2,
-    "ssdfl_taur": 2,
 }
 
 

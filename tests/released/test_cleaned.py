@@ -32,7 +32,7 @@ def test_the_earlier_code_can_be_restored(release):
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("without_ray")
+@pytest.mark.usefixtures("without_ray", "with_recorded_hashes")
 def test_both_versions_are_reused_without_training(release):
     script = runpy.run_path("stopped.py")
     earlier = [run_id for run_id, status in release.cleaned.items() if status != "current"]

@@ -8,6 +8,7 @@ import pytest
 
 import fedscale as fs
 from fedscale.identity.hashed_names import HASHED_AS, stable_name
+from tests.support.recorded_hashes import use_hashes_of
 
 HERE = Path(__file__).parent
 
@@ -44,6 +45,7 @@ def test_public_definitions_and_built_in_components_keep_their_hashed_names():
         "d6ddcbca",
         "a083a885",
         "d54a5761",
+        "940e61d4",
     ],
 )
 def release(request, unpack_release):
@@ -51,8 +53,8 @@ def release(request, unpack_release):
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("with_recorded_hashes")
 def test_custom_components_keep_their_run_ids(release, monkeypatch):
+    use_hashes_of(release, monkeypatch)
     monkeypatch.chdir(release.folder)
     actual = {}
     recorded = {  # Components that use removed names are no longer kept.
@@ -68,5 +70,5 @@ def test_custom_components_keep_their_run_ids(release, monkeypatch):
         actual[command] = fs.preset(method, "offline", overrides, []).run_id
     assert actual == recorded
     fewest = {"326b504d": 20, "fd0c20b2": 4, "dade2ebb": 10, "d17800a2": 10}
-    fewest |= {"a3e8e23f": 4, "b1f9b944": 4, "d6ddcbca": 4, "a083a885": 4}
+    fewest |= {"a3e8e23f": 4, "b1f9b944": 4, "d6ddcbca": 4, "a083a885": 4, "940e61d4": 10}
     assert len(actual) > fewest.get(release.version, 30)

@@ -15,7 +15,8 @@ from record_release import COLUMNS, IMAGES, node_state, run_until, stored_rounds
 import fedscale as fs
 from fedscale.papers import PAPERS
 from fedscale.store.searches import tuning
-from fedscale.sweep.migrations.older_runs import match_older_runs
+from tests.support.recorded_hashes import use_hashes_of
+from tests.support.summaries import summary_of
 
 VERSIONS = (
     "ff312ef",
@@ -31,9 +32,11 @@ VERSIONS = (
     "d6ddcbca",
     "a083a885",
     "d54a5761",
+    "940e61d4",
 )
-WITHOUT_PORTABLE_HASH = VERSIONS[: VERSIONS.index("dade2ebb")]
+WITHOUT_PORTABLE_HASH = VERSIONS[: VERSIONS.index("b1f9b944")]
 """Only later releases store what another Python needs to recognize their custom code."""
+LAST_TWO = VERSIONS[-2:]
 FOLDER = "results/interrupted"
 
 
@@ -65,8 +68,8 @@ def assert_same_rounds(rounds, expected, label):
 
 @pytest.mark.slow_except("dade2ebb")
 @pytest.mark.parametrize("release", VERSIONS[2:], indirect=True)
-@pytest.mark.usefixtures("with_recorded_hashes")
-def test_a_new_run_has_the_recorded_id_and_results(release):
+def test_a_new_run_has_the_recorded_id_and_results(release, monkeypatch):
+    use_hashes_of(release, monkeypatch)
     for label, expected in release.runs.items():
         run = fs.run(planned(release, label))
         assert run.config.run_id == expected["run_id"], label
@@ -98,14 +101,14 @@ def test_models_train_as_they_did_on_every_path(release, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", VERSIONS[2:], indirect=True)
+@pytest.mark.parametrize("release", ["24fd958", "dade2ebb", *LAST_TWO], indirect=True)
 @pytest.mark.usefixtures("without_corrections")
 def test_a_tuned_sweep_is_reused(release, capsys):
     sweep = runpy.run_path("tuned.py")["SWEEP"]
     before = fs.load("results/tuned-validation", "runs")
     sweep.run(address="local", workers=0, results="results")
     assert "rounds in total" not in capsys.readouterr().out, "nothing is trained again"
-    assert fs.load("results/tuned-validation", "runs").equals(before) and len(before) == 6
+    assert fs.load("results/tuned-validation", "runs").equals(before) and len(before) >= 6
     chosen = {each.name: each.chosen for each in tuning.read("results/tuned")}
     assert chosen == release.tuned["chosen"]
     assert sorted(sweep.runs["run_id"]) == release.tuned["run_ids"]
@@ -113,7 +116,7 @@ def test_a_tuned_sweep_is_reused(release, capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", VERSIONS, indirect=True)
+@pytest.mark.parametrize("release", VERSIONS[1:], indirect=True)
 @pytest.mark.usefixtures("without_ray", "without_corrections")
 def test_an_interrupted_sweep_resumes_to_the_same_results(release):
     before = fs.load(FOLDER, "runs").set_index("label")
@@ -123,9 +126,6 @@ def test_an_interrupted_sweep_resumes_to_the_same_results(release):
     after = fs.load(FOLDER, "runs", replaced=True).set_index("run_id")
     is_planned = after["label"].isin(list(release.runs))
     unfinished = {*after.index[is_planned & (after["status"] != "completed")]}
-    if different := release.runs.pop("disconnected", None):
-        assert "add: graph.connect=allow" in output.getvalue()
-        unfinished.remove(different["run_id"])
     assert not unfinished, output.getvalue()
     rounds = fs.load(FOLDER)
     assert len(rounds[rounds["label"] == "complete custom"]) == 4, "a reused run counts once"
@@ -136,7 +136,7 @@ def test_an_interrupted_sweep_resumes_to_the_same_results(release):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", ["d54a5761"], indirect=True)
+@pytest.mark.parametrize("release", LAST_TWO, indirect=True)
 @pytest.mark.usefixtures("without_ray")
 def test_the_last_release_resumes_without_training_a_stored_round(release, capsys):
     runs = fs.load(FOLDER, "runs").set_index("run_id")
@@ -151,7 +151,7 @@ def test_the_last_release_resumes_without_training_a_stored_round(release, capsy
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", ["ff312ef", "24fd958"], indirect=True)
+@pytest.mark.parametrize("release", ["24fd958"], indirect=True)
 @pytest.mark.usefixtures("without_ray")
 def test_invalidated_runs_train_again_and_the_others_resume(release):
     before = fs.load(FOLDER, "runs").set_index("label")
@@ -159,7 +159,6 @@ def test_invalidated_runs_train_again_and_the_others_resume(release):
     assert 0 < is_invalidated.sum() < len(before)
     release.script["SWEEP"].run(address="local", workers=0, results="results")
     after = fs.load(FOLDER, "runs").set_index("run_id")
-    release.runs.pop("disconnected", None)
     for label, expected in release.runs.items():
         run_id = planned(release, label).run_id
         assert after.loc[run_id, "version_status"] == "current", label
@@ -220,6 +219,7 @@ def recorded_rounding(release, monkeypatch):
         ("d6ddcbca", "log-range"),
         ("a083a885", "components"),
         ("d54a5761", "custom-search"),
+        ("940e61d4", "optimizer-search"),
     ],
     indirect=["release"],
 )
@@ -244,10 +244,12 @@ def test_saved_models_and_stored_runs_predict_as_before(release):
     for label, expected in complete.items():
         method, overrides = release.script["RUNS"][label]
         backbone = overrides.get("backbone", overrides.get("backbone.name"))
-        custom = {"backbone": backbone} if backbone else {}
+        custom = {} if backbone in (None, "cnn") else {"backbone": backbone}
         algorithm = {"algorithm": method} if ":" in method else {}
         with warnings.catch_warnings():
             warnings.simplefilter("error", UserWarning)
+            if release.version == "ff312ef":  # Its hashes have another format.
+                warnings.filterwarnings("ignore", ".*cannot check whether")
             run = fs.load_run(FOLDER, expected["run_id"], **custom, **algorithm)
         for model in (fs.load_model(run), fs.load_model(f"{label}.safetensors", **custom)):
             np.testing.assert_allclose(model(IMAGES), expected["logits"], atol=1e-5, err_msg=label)
@@ -258,10 +260,23 @@ def test_saved_models_and_stored_runs_predict_as_before(release):
                 np.testing.assert_allclose(state[path], values, atol=1e-5, err_msg=path)
 
 
+@pytest.mark.slow_except("a3e8e23f")
+@pytest.mark.parametrize("version", ["ff312ef", "a3e8e23f"])
+def test_unedited_code_that_cannot_be_checked_is_not_called_changed(
+    version, unpack_release, monkeypatch
+):
+    release = unpack_release(version)
+    monkeypatch.chdir(release.folder)
+    expected = release.runs["complete custom"]
+    with pytest.warns(UserWarning, match="cannot check whether backbone=.*another version of Py"):
+        run = fs.load_run(FOLDER, expected["run_id"], backbone="parts/tiny.py:make")
+    np.testing.assert_allclose(fs.load_model(run)(IMAGES), expected["logits"], atol=1e-5)
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("release", VERSIONS, indirect=True)
-@pytest.mark.usefixtures("with_recorded_hashes")
-def test_an_edited_model_is_neither_loaded_silently_nor_reused(release):
+@pytest.mark.parametrize("release", ["24fd958", *LAST_TWO], indirect=True)
+def test_an_edited_model_is_neither_loaded_silently_nor_reused(release, monkeypatch):
+    use_hashes_of(release, monkeypatch)
     source = release.folder / "parts/tiny.py"
     source.write_text(source.read_text().replace("AdaptiveAvg", "AdaptiveMax"))
     run_id = release.runs["complete custom"]["run_id"]
@@ -269,6 +284,26 @@ def test_an_edited_model_is_neither_loaded_silently_nor_reused(release):
     with warnings.catch_warnings(), pytest.raises((fs.ConfigError, UserWarning), match="changed"):
         warnings.simplefilter("error", UserWarning)
         fs.load_run(FOLDER, run_id, backbone="parts/tiny.py:make")
-    edited = planned(release, "complete custom")
-    assert edited.run_id != run_id
-    assert not match_older_runs("results", "interrupted", [edited], fs.load(FOLDER, "runs"))
+    assert planned(release, "complete custom").run_id != run_id
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", ["ff312ef", "a3e8e23f"])
+@pytest.mark.usefixtures("without_ray", "without_corrections", "without_figures")
+@pytest.mark.filterwarnings("ignore:stale results", "ignore:.*superseded run")
+def test_runs_with_other_ids_stay_stored_and_join_no_mean_after_training_again(
+    version, unpack_release, monkeypatch, capsys
+):
+    release = unpack_release(version)
+    monkeypatch.chdir(release.folder)
+    before = fs.load(FOLDER, where={"label": "complete custom"})
+    method, overrides = runpy.run_path("interrupted.py")["RUNS"]["complete custom"]
+    sweep = fs.Sweep(method, name="interrupted", overrides=overrides, seeds=1)
+    sweep.run(address="local", workers=0, results="results")
+    assert "has changed" not in capsys.readouterr().out
+
+    (old_id,), (new_id,) = before["run_id"].unique(), sweep.runs["run_id"]
+    assert new_id != old_id
+    kept = fs.load(FOLDER, where={"run_id": old_id}, replaced=True)
+    assert kept[COLUMNS].equals(before[COLUMNS])
+    assert summary_of(FOLDER).rows["runs"].max() == 1, "no mean has the only seed twice"

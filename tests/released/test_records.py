@@ -1,4 +1,4 @@
-"""Results of older releases load completely, and their sweeps resume."""
+"""Results of older releases load completely, and their commands can be repeated."""
 
 import contextlib
 import io
@@ -14,13 +14,10 @@ import pytest
 import fedscale
 from fedscale.cli.main import cli
 from fedscale.config import from_json
-from fedscale.regimes.server import Server
-from fedscale.report import dispatch
-from fedscale.store.io import files
-from fedscale.store.parquet import packs, store
-from fedscale.sweep.migrations import first_release as earlier
+from fedscale.store.parquet import store
 from fedscale.sweep.options import run_command
-from tests.support.inline_tune import inline_tune
+from tests.support.inline_tune import inline_tune, without_table
+from tests.support.summaries import summary_of
 
 HERE = Path(__file__).parent
 FIRST, SECOND = "a9610d0", "ff312ef"
@@ -42,9 +39,8 @@ def unpacked(folder):
 def run_and_capture(place, *words):
     """Run a script of a released version, or the command, in its folder; return what it prints."""
     output = io.StringIO()
-    with pytest.MonkeyPatch.context() as patch, contextlib.redirect_stdout(output):
+    with without_table(), pytest.MonkeyPatch.context() as patch, contextlib.redirect_stdout(output):
         patch.chdir(place)
-        patch.setattr(dispatch, "report_of", lambda *_: lambda *_: [])  # drawing takes seconds
         if words[0].endswith(".py"):
             patch.setattr(sys, "argv", list(words))
             with pytest.raises(SystemExit) as ended:
@@ -91,39 +87,23 @@ def test_columns_are_available_under_current_names(stored):
     assert clusters == {"ssdfl": "planted"}, "the others have no such setting"
 
 
-def test_runs_of_corrected_methods_are_not_migrated(tmp_path, monkeypatch):
-    results = unpacked(tmp_path) / FIRST / "results"
-    monkeypatch.setattr(Server, "correction", "put right")
-    earlier.upgrade(str(results), "own")
-    names = {*fedscale.load(results / "own", "runs")["run_id"]}
-    assert "fedavg-s0-e7c21b02382a" in names
-    assert not any(name.startswith("fedavg_oneshot") for name in names)
-
-
 @pytest.mark.slow
-def test_an_interrupted_migration_loses_nothing(tmp_path, monkeypatch):
-    results = unpacked(tmp_path) / FIRST / "results"
-    expected = fedscale.load(results / "own")
-    remove, count = files.remove_folder, 0
+@pytest.mark.usefixtures("without_ray")
+@pytest.mark.parametrize("name", ["own", "stopped"])
+def test_repeating_a_command_of_the_first_release_loses_no_row_and_counts_no_run_twice(
+    name, tmp_path
+):
+    place = unpacked(tmp_path) / FIRST
+    folder = place / "results" / name
+    before = {table: fedscale.load(folder, table, replaced=True) for table in ("rounds", "clients")}
+    run_and_capture(place, str(HERE / FIRST / f"{name}.py"), *LOCAL)
 
-    def killed(system, folder):
-        nonlocal count
-        count += 1
-        if count == 6:  # one run is migrated and the second is partly deleted
-            raise KeyboardInterrupt
-        remove(system, folder)
-
-    monkeypatch.setattr(files, "remove_folder", killed)
-    with pytest.raises(KeyboardInterrupt):
-        earlier.upgrade(str(results), "own")
-    monkeypatch.undo()
-    earlier.upgrade(str(results), "own")
-    packs.pack(results, "own")
-    now = fedscale.load(results / "own")
-    assert len(now) == len(expected) and set(now["loss"].dropna()) == set(expected["loss"].dropna())
-    assert set(now["method"]) == {"ssdfl", "pdfl", "fedavg_oneshot"}
-    columns = pd.read_parquet(results / "own" / "runs")
-    assert columns["local.devices"].notna().all(), "other readers have the earlier names, too"
+    for table, expected in before.items():
+        kept = fedscale.load(folder, table, {"run_id": {*expected["run_id"]}}, replaced=True)
+        columns = expected.filter(regex="^(round|client|loss|accuracy)").columns
+        pd.testing.assert_frame_equal(kept[columns], expected[columns])
+    rows = summary_of(folder).rows
+    assert rows["runs"].max() == 1, "no mean has the only seed twice"
 
 
 @pytest.mark.slow
@@ -152,33 +132,22 @@ def test_documented_queries_still_work(stored, monkeypatch):
 
 @pytest.fixture(scope="module")
 def resumed(tmp_path_factory):
-    """Repeat the commands that created the results, and return the output."""
+    """Repeat the commands that created the second release's results, and return the output."""
     place = unpacked(tmp_path_factory.mktemp("again"))
-    first, second = place / FIRST, place / SECOND
-    for script in (HERE / FIRST).glob("*.py"):
-        (first / script.name).write_text(script.read_text())
+    second = place / SECOND
     small = ["data.train_size=20", "data.test_size=10", "prompts.count=1", "local.epochs=1"]
     ring = ["graph.name=ring", "data.name=offline", "backbone.name=nano", "rounds=1"]
-    before = {"data.eval_size": 0, "local.decay": 1, "local.steps": 0, "optimizer.carry": False}
-    full = ["local.lr=0.001", "local.batch_size=16", "eval_every=5", "data.clients=4"]
-    full += [f"{key}={value}" for key, value in before.items()]
     search = ["data.validation=0", "--search", "optuna", "--num-samples", "3"]
-    epsilon = str(HERE.parents[1] / "sweeps" / "dfrost_eps.py")
     with inline_tune():
         return place, {
-            "own": run_and_capture(first, "own.py", *LOCAL),
-            "stopped": run_and_capture(first, "stopped.py", *LOCAL),
-            "searched": run_and_capture(
-                first, epsilon, *LOCAL, *search, *small, *ring, *full, "--results", "searched"
-            ),
-            "stopped 2": run_and_capture(
+            "stopped": run_and_capture(
                 second,
                 *("sweep", "dpsgd", "graph.name=ring", "data.clients=6", "data.train_size=60"),
                 *("data.test_size=20", "backbone.channels=1-1", "optimizer.momentum=0.9"),
                 *("optimizer.carry=true", "local.epochs=1", "rounds=30", "eval_every=1"),
                 *("--name", "stopped", *LOCAL),
             ),
-            "searched 2": run_and_capture(
+            "searched": run_and_capture(
                 second,
                 *("sweep", "dfrost", "merge.epsilon=0.001..10:log", "data.clients=6"),
                 *(*small, *ring, "--name", "searched", *search, *LOCAL),
@@ -214,20 +183,10 @@ def test_a_sweep_in_python_has_its_tables_and_figures(resumed):
 
 
 @pytest.mark.slow
-def test_complete_runs_are_reused(resumed):
-    assert "4 of 4 runs are complete" in resumed[1]["own"]
-    assert "rounds in total" not in resumed[1]["own"], "nothing is left to do"
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("version", "name", "remaining"),
-    [(FIRST, "stopped", "1 runs, 84 rounds"), (SECOND, "stopped 2", "1 runs, 26 rounds")],
-)
-def test_an_interrupted_run_resumes_to_the_same_results(version, name, remaining, resumed):
+def test_an_interrupted_run_resumes_to_the_same_results(resumed):
     place, texts = resumed
-    assert remaining in texts[name]
-    folder = place / version / "results" / "stopped"
+    assert "1 runs, 26 rounds" in texts["stopped"]
+    folder = place / SECOND / "results" / "stopped"
     (text,) = fedscale.load(folder, "runs")["config"]
     expected = fedscale.run(from_json(text)).rounds
     actual = fedscale.load(folder)
@@ -239,9 +198,8 @@ def test_an_interrupted_run_resumes_to_the_same_results(version, name, remaining
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["searched", "searched 2"])
-def test_a_search_resumes(name, resumed):
-    assert "1 runs, 1 rounds" in resumed[1][name], "two of three points have their results"
+def test_a_search_resumes(resumed):
+    assert "1 runs, 1 rounds" in resumed[1]["searched"], "two of three points have their results"
 
 
 @pytest.mark.slow

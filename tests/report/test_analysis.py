@@ -77,21 +77,37 @@ def test_client_spread(folder):
     np.testing.assert_allclose(rows[["min", "p10", "median", "max", "std"]], [expected])
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("analyse", [ablation, sensitivity, communication, client_spread])
-def test_command_line(analyse, folder, monkeypatch, capsys):
-    def run(path):
+@pytest.fixture
+def run_script(monkeypatch, capsys):
+    def run(analyse, path):
         monkeypatch.setattr(sys, "argv", ["analysis", str(path)])
         runpy.run_path(analyse.__code__.co_filename, run_name="__main__")
         return capsys.readouterr().out
 
-    one, everything = run(folder), run(folder.parent)
-    assert "10 completed, 1 failed" in one and "dfrost" in one
-    assert "left out: 1 failed (dfrost, merge.epsilon=0.5, merge.lam=0.2)" in one
-    assert one in everything and "No completed runs" in everything
+    return run
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("analyse", [ablation, sensitivity, communication, client_spread])
+def test_command_line(analyse, folder, run_script):
+    printed = run_script(analyse, folder)
+    assert "10 completed, 1 failed" in printed and "dfrost" in printed
+    assert "left out: 1 failed (dfrost, merge.epsilon=0.5, merge.lam=0.2)" in printed
+
+
+@pytest.mark.slow
+def test_the_shared_command_line_takes_a_folder_of_sweeps(folder, run_script, capsys):
+    everything = run_script(ablation, folder.parent)
+    assert run_script(ablation, folder) in everything and "No completed runs" in everything
     with pytest.raises(SystemExit, match="2"):
-        run(folder / "missing")
+        run_script(ablation, folder / "missing")
     assert capsys.readouterr().err.count("\n") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("analyse", [sensitivity, communication, client_spread])
+def test_a_sweep_of_one_run_can_be_analysed(analyse, folder, run_script):
+    assert "1 completed" in run_script(analyse, folder.parent / "single")
 
 
 def write_folds(root, missing=None):
@@ -152,12 +168,10 @@ def test_tuned_values_are_no_settings_of_the_grid(tmp_path, without_ray):
 
 
 @pytest.mark.slow
-def test_a_search_has_a_true_reason_for_no_sensitivity(tmp_path, monkeypatch, capsys):
+def test_a_search_has_a_true_reason_for_no_sensitivity(tmp_path, run_script):
     for value in (0.1, 0.2):
         records.write(tmp_path, "s", records.config(epsilon=value, lam=value))
-    monkeypatch.setattr(sys, "argv", ["analysis", str(tmp_path)])
-    runpy.run_path(sensitivity.__code__.co_filename, run_name="__main__")
-    assert "differ in just one setting" in capsys.readouterr().out
+    assert "differ in just one setting" in run_script(sensitivity, tmp_path)
 
 
 def test_every_re_export_is_the_original_object():

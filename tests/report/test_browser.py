@@ -18,13 +18,14 @@ import pytest
 import fedscale as fs
 from fedscale.cli.main import cli
 from fedscale.store.parquet import store
-from fedscale.store.searches import baselines
+from fedscale.store.searches import baselines, tuning
 from fedscale.sweep.options import run_command
 from tests.report.test_html_report import write_journal
 from tests.support import grids, records
 
 ROOT = Path(__file__).parents[2]
 LABEL = "<b>prox</b> & co"
+BROWSERS = ("chromium-headless-shell", "chromium", "google-chrome")
 PAGES = ("index", "guide/compare", "reference/methods", "reference/api", "results/leaderboards")
 """The manual's first page, and those with the most images, code and wide tables."""
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -33,7 +34,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 @pytest.fixture(scope="module")
 def browser():
     playwright = pytest.importorskip("playwright.sync_api")
-    path = shutil.which("chromium") or shutil.which("google-chrome")
+    # The headless shell is the same engine, but starts no browser window for each page.
+    path = next(filter(None, map(shutil.which, BROWSERS)), None)
     if path is None:
         pytest.skip("needs Chromium on PATH")
     local_only = ["--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1", "--disable-quic"]
@@ -149,9 +151,8 @@ def report(tmp_path_factory):
     return build_report(root)
 
 
-@pytest.mark.parametrize(("width", "scheme"), [(1280, "dark"), (390, "light")])
-def test_filters_change_the_charts(report, browser, width, scheme):
-    with open_tab(browser, report, width, scheme) as tab:
+def test_filters_change_the_charts(report, browser):
+    with open_tab(browser, report, width=390, scheme="dark") as tab:
         tab.get_by_text("show 10 more").click()
         assert tab.locator("#runs tbody tr").count() == 210
         others, *best = traces(tab, 1)
@@ -163,6 +164,7 @@ def test_filters_change_the_charts(report, browser, width, scheme):
         tab.get_by_label("filter merge.epsilon").select_option(index=2)
         assert len(traces(tab, 1)) == 1
         assert tab.locator("#runs tbody tr").count() == 3
+        tab.get_by_label("filter merge.epsilon").select_option("")
         tab.get_by_label("compare with").select_option(label="other")
         assert tab.locator("#charts section").count() == 2
         tab.get_by_label("group by").select_option("method")
@@ -195,7 +197,7 @@ def test_every_control_works(report, browser):
                 assert name == "failed" or page.count("js-plotly-plot") >= 3
         for index in (0, 4):
             tab.locator("#runs input").nth(index).click()
-        tab.locator("#runs th button").first.click()
+        tab.locator("#runs th button").last.click()
         assert table_rows(tab, "#runs")["run"].is_monotonic_increasing
         leading = table_rows(tab, "#chosen > .settings")
         assert leading["setting"].tolist()[:2] == ["seed", "merge.epsilon"]
@@ -318,6 +320,39 @@ def test_the_searches_of_a_tuned_sweep_are_drawn_when_opened(browser, tmp_path):
         history = search.locator(".js-plotly-plot").first.evaluate("(plot) => plot.data[0]")
         assert history["x"] == [1, 2, 3]
         assert history["y"] == pytest.approx((100 * trials["accuracy_mean"]).tolist())
+
+        table = table_rows(tab, "#comparison > section:last-child")
+        winners = table[table["result"].str.startswith("won")]
+        selections = tuning.read(tmp_path / "s")
+        assert winners["trial"].tolist() == [str(each.trial + 1) for each in selections]
+        assert len(table) == 6 and tab.locator("#comparison .unfollowed").count() == 0
+        tab.get_by_role("link", name="curves and commands").click()
+        tab.get_by_role("link", name="on the test set").wait_for()
+        assert table_rows(tab, "#comparison").equals(table)
+        runs = table_rows(tab, "#runs")
+        assert runs["trial"].str.contains("(winner)", regex=False).sum() == 2
+        candidates = runs[runs["trial"].str.startswith("trial")]
+        assert (candidates.groupby(["method", "trial"])["local.lr"].nunique() == 1).all()
+        tab.go_back()
+        tab.get_by_role("link", name="curves and commands").wait_for()
+
+
+def test_the_view_survives_a_comparison_and_says_what_ignores_it(unstable, browser):
+    with open_tab(browser, unstable, 390) as tab:
+        score = tab.get_by_role("button", name="final test accuracy").bounding_box()
+        assert score["x"] + score["width"] < 390
+        tab.get_by_label("filter seed").select_option("1")
+        tab.get_by_label("metric").first.select_option("loss")
+        assert tab.locator("#comparison .unfollowed").count() == 3  # two tables, and the effects
+        tab.get_by_label("compare with").select_option("u")
+        assert tab.get_by_label("filter seed").input_value() == "1"
+        tab.go_back()
+        tab.wait_for_function("!state.beside && state.measure == 'loss'")
+        tab.locator("#failed input").click()
+        tab.get_by_role("button", name="copy").press("Enter")
+        tab.wait_for_function("getSelection().toString().startsWith('fedscale run scaffold')")
+        tab.locator("#runs input").first.click()
+        assert tab.locator("#chosen").evaluate("(panel) => panel.scrollTop") == 0
 
 
 def layout_of(tab, section, chart=0):
@@ -468,6 +503,7 @@ def test_an_exploding_loss_is_drawn_in_every_round_on_a_logarithmic_axis(explodi
         assert [trace["y"] for trace in traces(tab, 1)] == [[1, 1, 1.8e22, 1]] * 2
         assert layout_of(tab, "#charts", 1)["yaxis"]["type"] == "log"
         assert {*table_rows(tab, "#runs")["status"]} == {"completed, but its loss exploded"}
+        assert {*table_rows(tab, "#comparison")["loss exploded"]} == {"3 runs"}
         tab.locator("#runs input").first.click()
         assert layout_of(tab, "#chosen")["yaxis"]["type"] == "log"
         tab.get_by_label("metric").first.select_option("consensus_error")

@@ -30,4 +30,4 @@ def test_tables_and_watch_count_the_runs_that_they_leave_out(tmp_path, capsys):
         save(tmp_path, "s", 0.5, eval_every=interval)
     assert "leaves out 1 superseded run" in repr(fs.compare(tmp_path))
     assert fedscale(f"watch {tmp_path} --once") == 0
-    assert "1 invalidated, superseded or unselected" in capsys.readouterr().out
+    assert "1 left out of the tables" in capsys.readouterr().out

@@ -34,6 +34,8 @@ class Net(torch.nn.Sequential):
 """
 TABLE = {"data.name": "my table.csv", "data.label": "y", "rounds": 1}
 SITES = {**TABLE, "data.client": "site", "backbone.name": "mlp"}
+ALL_ROUNDS = {"privacy.calibration": "all_rounds"}
+LOSS_TIES = {"early_stopping.monitor": "loss", "early_stopping.tie_break": "loss"}
 BUILT_IN = [
     ("fedavg", "offline", {}),
     ("fedavg", "offline", {"local.lr": 0.012345678912, "seed": 3, "local.random_flip": True}),
@@ -48,6 +50,13 @@ BUILT_IN = [
     ("fedlc", "offline", {"algorithm.tau": 0.3}),
     ("dfrost", "paper", {"merge.epsilon": 0.1}),
     ("ssdfl", "offline", {"regime.tau_a": 2}),
+    ("fedavg", "offline", {"backbone.name": "resnet18", "local.drop_tiny_batch": False}),
+    ("dpsgd", "offline", {"merge.name": "centered_clip", "merge.tau": 0.1}),
+    ("fedavg", "offline", {"privacy.name": "gaussian", "privacy.noise": 0}),
+    ("fedavg", "offline", {"privacy.name": "dp_sgd", "privacy.epsilon": 2, **ALL_ROUNDS}),
+    ("fedavg", "offline", {"early_stopping.name": "validation", **LOSS_TIES}),
+    ("fedopal", "offline", {"backbone.name": "clip_b16", "prompts.start": "noise"}),
+    ("fedavg", "offline", {"data.name": "mnist", "data.test_size": 500}),
     ("fedprox", "mnist", {"rounds": 7}),
 ]
 OWN = [
@@ -135,3 +144,31 @@ def test_data_in_memory_has_no_command():
     fs.run(fs.preset("fedavg", data=data, rounds=1, **{"backbone.name": "mlp"}), results="first")
     fields = shown("first/runs")
     assert fields["command"] == "" and fields["changed"]["rounds"] == 30
+
+
+SWEEPS = {
+    "grid": "fedavg local.lr=0.01,0.1",
+    "search": "fedavg local.lr=0.01..1:log --search optuna --num-samples 1",
+    "tuned": "fedavg,fedprox --tune 2",
+    "folds": "fedavg data.folds=2 data.client=site",
+}
+
+
+@pytest.mark.slow_except("search")
+@pytest.mark.usefixtures("project", "without_ray")
+@pytest.mark.parametrize("kind", SWEEPS)
+def test_the_commands_of_a_sweep_give_the_stored_scores(kind, monkeypatch):
+    monkeypatch.setattr("fedscale.sweep.output.summary._is_from_command_line", lambda plan: False)
+    settings = "'data.name=my table.csv' data.label=y backbone.name=linear rounds=1 --seeds 0"
+    assert status_of(f"fedscale sweep {SWEEPS[kind]} {settings} --name s") == 0
+    folders = sorted(Path("results").glob("s*"))
+    assert len(folders) == (2 if kind == "tuned" else 1)  # The second has the validation trials.
+    for folder in folders:
+        commands = commands_data(folder, fs.load(folder, "runs"))
+        stored = fs.load(folder, "final").iloc[-1]
+        assert status_of(commands[stored["run_id"]]["command"], "--results", "again") == 0
+        again = fs.load("again/runs", "final", {"run_id": stored["run_id"]}).iloc[0]
+        assert (again["accuracy_mean"], again["loss"]) == (stored["accuracy_mean"], stored["loss"])
+        monkeypatch.setattr("fedscale.cli.run_output.describe_run", lambda *_, **__: None)
+        for fields in commands.values():
+            assert status_of(fields["command"], "--dry-run") == 0, fields["command"]

@@ -79,6 +79,20 @@ def test_every_view_marks_the_row(capsys, monkeypatch):
     assert MARKED in html_text()
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("cache", "without_ray")
+def test_an_algorithm_is_named_beside_the_method_that_it_adds_to(capsys, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "250")
+    Path("mine.py").write_text("import fedscale as fs\nclass Mine(fs.Algorithm): pass")
+    methods = "fedavg,fedprox,scaffold,fedlc"
+    assert sweep(f"{methods} algorithm.name=mine.py:Mine rounds=2 --seeds 0") == 0
+    names = {"FedAvg + Mine", "FedProx + Mine", "SCAFFOLD + Mine", "FedLC (algorithm: Mine)"}
+    rows, _ = common.load_completed("results/s", "final")
+    assert set(rows["name"]) == names
+    for text in capsys.readouterr().out, fs.compare("results").to_markdown():
+        assert all(name in text for name in names)
+
+
 def html_text():
     (page,) = Path("results").rglob("*.html")
     return page.read_text()

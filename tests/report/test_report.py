@@ -967,6 +967,8 @@ def test_notebook_displays_figures_without_pyplot(rounds, monkeypatch):
             formatters = {"image/png": formatter}  # noqa: RUF012
 
     class IPython:
+        version_info = (9, 0)  # matplotlib reads this for the first figure of a process.
+
         @staticmethod
         def get_ipython():
             return Shell

@@ -71,7 +71,7 @@ def test_a_search_has_a_panel_per_setting_and_no_penalty_wins(tmp_path):
     assert {path.stem for path in tmp_path.glob("figures/*")} == {"s"}
     assert "best so far" in (tmp_path / "figures/s.svg").read_text()
     note = f"which have no point: {means.isna().sum()} failed or diverged."
-    assert note in searches.search_sections(tmp_path, ["s"])
+    assert note in searches.search_sections(tmp_path, ["s"], {})
     assert [plot.data[0].type for plot in figures_of(study)].count("contour") == 3
 
 
@@ -99,7 +99,7 @@ def test_a_contour_plot_orders_numeric_choices_by_size(tmp_path, last):
     }
     grids.search(tmp_path, space, lambda point, _: 0.5, 12, (0,))
     study = fs.load_study(tmp_path / "s")
-    figures = study_figures(study, searches._as_in_tables(study), 4)
+    figures = study_figures(study, searches._as_in_tables(study, "test"), 4)
     (contour,) = [figure for figure in figures if figure.data[0].type == "contour"]
     if last == "full":
         assert [*contour.layout.yaxis.categoryarray] == choices

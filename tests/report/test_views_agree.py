@@ -9,9 +9,11 @@ import os
 import re
 from collections import Counter
 from contextlib import redirect_stdout
+from functools import lru_cache
 from itertools import combinations, product
 from statistics import fmean
 from types import SimpleNamespace
+from unittest import mock
 
 import pandas as pd
 import pytest
@@ -26,6 +28,7 @@ from fedscale.report import build, dispatch
 from fedscale.report.figures import curves, legends
 from fedscale.report.html import html_report
 from fedscale.report.summary import shortening
+from fedscale.report.values.view import SweepView
 from tests.support import expected_tables, planted_sweeps, shown_tables
 from tests.support.planted_sweeps import COMPONENT, LABEL, METHODS, NAME, RATE, UNSWEPT_ALPHA
 
@@ -460,8 +463,12 @@ def test_the_export_has_the_tables_cells_intervals_and_caveats(sweep):
     assert_qualifies_tuning(sweep, comparison.to_markdown(), difference)
 
 
+load_once = lru_cache(maxsize=1)(SweepView.load)
+
+
 def analysed(sweep, analyse):
-    return records_of(analyse(str(sweep.root / NAME)))
+    with mock.patch.object(SweepView, "load", load_once):  # The analyses share one summary.
+        return records_of(analyse(str(sweep.root / NAME)))
 
 
 def test_the_ablation_ranks_the_rows_as_the_table_does(sweep):

@@ -26,6 +26,7 @@ def start_with_known_ports(node, *args, **kwargs):
 
 
 def start_head(address):
+    sys.modules["ray.serve"] = None  # Its import would take a second.
     from ray.scripts.scripts import main
 
     sys.argv += [f"--node-ip-address={address}", f"--object-store-memory={MEMORY}"]

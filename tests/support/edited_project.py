@@ -7,6 +7,7 @@ from unittest import mock
 
 from fedscale.cli.main import cli
 from fedscale.sweep.options import run_command
+from tests.support.inline_tune import without_table
 
 SMALL = {
     "data.name": "synthetic",
@@ -39,11 +40,7 @@ def write_method(factor, name="Mine", field="", path="mine.py"):
 def fedscale(line):
     """Run `fedscale LINE` in this process, and return its exit status."""
     words = shlex.split(line)
-    with (
-        mock.patch.object(sys, "argv", ["fedscale", *words]),
-        # Drawing a sweep's figures takes longer than its training.
-        mock.patch("fedscale.report.dispatch.report_of", lambda *_: lambda *_: []),
-    ):
+    with mock.patch.object(sys, "argv", ["fedscale", *words]), without_table():
         return run_command(cli, words)
 
 

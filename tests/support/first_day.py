@@ -18,6 +18,7 @@ from tests.support import cloud, gpu_turns, tiny_datasets
 from tests.support.launcher import create_machine
 
 GUIDE = cloud.ROOT / "docs/guide/clusters.md"
+REFERENCE = cloud.ROOT / "docs/reference/clusters.md"
 SCRIPT = "sweeps/dfrost_eps.py"
 SHRUNKEN = {
     "data.name": "fashion",
@@ -85,13 +86,14 @@ class Day:
 
 def guide_commands():
     """Return the guide's recipe, with the copy of a dataset and `HOOK_CHECK` after `ray up`."""
-    recipe = _commands_beside("ray up")
+    recipe = _commands_beside("ray up", GUIDE)
     started = recipe.index("ray up -y cluster.yaml") + 1
-    return [*recipe[:started], *_commands_beside("ray rsync-up"), HOOK_CHECK, *recipe[started:]]
+    copy_dataset = _commands_beside("ray rsync-up", REFERENCE)
+    return [*recipe[:started], *copy_dataset, HOOK_CHECK, *recipe[started:]]
 
 
-def _commands_beside(command):
-    blocks = re.findall(r"```sh\n(.*?)```", GUIDE.read_text(), re.S)
+def _commands_beside(command, page):
+    blocks = re.findall(r"```sh\n(.*?)```", page.read_text(), re.S)
     (block,) = [text for text in blocks if command in text]
     return [line for line in block.splitlines() if not line.startswith("#")]
 

@@ -16,6 +16,8 @@ from pathlib import Path
 
 import psutil
 
+from tests.support.launcher import RAY_CLI
+
 NAMES = ("head", "store", "w1", "w2", "w3", "w4")
 ADDRESSES = {name: f"10.77.0.{number}" for number, name in enumerate(NAMES, 1)}
 S3_PORT = 8333
@@ -125,7 +127,7 @@ class Host:
             role = "--head --port=6379 --include-dashboard=false --no-monitor"
         gpus = int((self.disk / GPU).exists())
         self.run(
-            f"python -m ray.scripts.scripts start {role} --num-cpus={cpus} --num-gpus={gpus} "
+            f'python -c "{RAY_CLI}" start {role} --num-cpus={cpus} --num-gpus={gpus} '
             f"--node-ip-address={self.address} --disable-usage-stats --include-log-monitor=false "
             "--object-store-memory=100000000 --memory=8000000000"
         )

@@ -67,9 +67,11 @@ class InlineTuner:
         searcher.on_trial_complete(trial_id, result)
 
 
-def single_worker(config, *_):
-    assert len(config.blocks()) == 1, "several workers need Ray"
-    return client_actors.InlinePool(config.cpus, "cpu")
+def workers_in_this_process(config, *_):
+    pool = client_actors.InlinePool(config.cpus, "cpu")
+    worker_class = client_actors.import_worker()
+    pool.workers += [worker_class(config.cpus, "cpu") for _ in config.blocks()[1:]]
+    return pool
 
 
 @contextmanager
@@ -80,19 +82,34 @@ def without_figures():
 
     draw_figure = build.draw_figure
 
+    def empty_figure(options):
+        return titled_figure("", options.page)
+
     def draw_empty_figure(root, name, _, options):
-        return draw_figure(root, name, lambda: titled_figure("", options.page), options)
+        return draw_figure(root, name, lambda: empty_figure(options), options)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Figure, "savefig", lambda *_, **__: None)
         patch.setattr(build, "draw_figure", draw_empty_figure)
+        patch.setattr(build, "rounds_curve", lambda *_, options, **__: empty_figure(options))
         yield
 
 
-def run_inline(patch, figures=False):
-    """Make sweeps with one worker per run run in this process until `patch` is undone.
+@contextmanager
+def without_table():
+    """Omit a sweep's report, which takes longer than a tiny sweep's training."""
+    from fedscale.report import dispatch
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(dispatch, "report_of", lambda *_: lambda results, name: [])
+        yield
+
+
+def run_inline(patch, figures=False, table=True):
+    """Make sweeps and their workers run in this process until `patch` is undone.
 
     Without `figures`, a sweep's final report draws nothing, and leaves its figures' files empty.
+    Without `table`, it has neither a table nor remarks, which take longer than a tiny sweep's runs.
     """
     tune_runner.import_tune()
     import ray
@@ -105,17 +122,20 @@ def run_inline(patch, figures=False):
     patch.setattr(output, "ignore_write_errors", lambda: None)
     patch.setattr(ray, "put", lambda value: value)
     patch.setattr(ray, "get", lambda value: value)
-    patch.setattr(client_actors, "make_pool", single_worker)
+    patch.setattr(client_actors, "make_pool", workers_in_this_process)
     patch.setattr(tune, "with_parameters", lambda kind, **parameters: (kind, parameters))
     patch.setattr(tune, "with_resources", lambda trainable, resources: trainable)
     patch.setattr(tune, "Tuner", InlineTuner)
-    if not figures:
+    if not table:
+        patch.setattr(summary, "_print_findings", without_table()(summary._print_findings))
+        patch.setattr(summary, "_remarks_on_results", lambda plan: [])
+    elif not figures:
         patch.setattr(summary, "_print_findings", without_figures()(summary._print_findings))
 
 
 @contextmanager
-def inline_tune():
+def inline_tune(**options):
     """Apply `run_inline` inside the `with` block."""
     with pytest.MonkeyPatch.context() as patch:
-        run_inline(patch)
+        run_inline(patch, **options)
         yield

@@ -11,6 +11,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+RAY_CLI = (
+    "import gc, sys; gc.set_threshold(100_000); sys.modules['ray.serve'] = None; "
+    "from ray.scripts.scripts import main; main()"
+)
+"""The program `ray`, without the import of Ray Serve, which takes a third of its start-up."""
 SSH = """#!/bin/bash
 # ssh OPTIONS [USER@]ADDRESS COMMAND...: run the command as that machine.
 while [[ $1 == -* ]]; do [[ $1 == -[oilL] ]] && shift; shift; done
@@ -31,7 +36,7 @@ ENVIRONMENT = {  # a fake virtual environment that forwards to the tests' interp
 [[ "$1 $2" == "-m pip" ]] && echo "$PWD: $*" >> ~/pip.log && exit
 exec "{python}" "$@"
 """,
-    "ray": '#!/bin/bash\nexec "{python}" -m ray.scripts.scripts "$@"\n',
+    "ray": f'#!/bin/bash\nexec "{{python}}" -c "{RAY_CLI}" "$@"\n',
     "fedscale": '#!/bin/bash\nexec "{python}" -m fedscale.cli "$@"\n',
 }
 
@@ -97,7 +102,7 @@ class Laptop:
         }
 
     def ray(self, *words):
-        return self.run(sys.executable, "-m", "ray.scripts.scripts", *words)
+        return self.run(sys.executable, "-c", RAY_CLI, *words)
 
     def run(self, *words):
         # A new session keeps Ray's interactive shells from taking over the tests' terminal.

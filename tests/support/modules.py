@@ -20,8 +20,6 @@ def setup(config, precision="float32", device="cpu"):
         patch, classes = config.backbone.patch, config.task.outputs(data)
         options = {"count": config.prompts.held, "patch": patch, "num_classes": classes}
         payload = learner.initial([0], init="shared", seed=0, **options)
-    elif type(learner).__name__ == "Cnn":
-        payload = learner.initial([0], seed=0)
     else:
         payload = learner.initial([0], init="shared")
     torch.manual_seed(0)

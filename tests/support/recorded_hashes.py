@@ -1,4 +1,4 @@
-"""Give custom code the hash that it had in Python 3.11, with which the fixtures were recorded.
+"""Give custom code the hash that it had in Python 3.11, which recorded the fixtures up to 0.14.
 
 A code hash covers bytecode. `recorded_hashes.json` maps the hash of each recorded component in
 today's Python to its hash in Python 3.11. A change to the hashing therefore still fails the tests:
@@ -6,6 +6,7 @@ the new hash is not in that file.
 """
 
 import json
+import sys
 from pathlib import Path
 
 from fedscale.identity import fingerprint
@@ -19,3 +20,9 @@ def use_recorded_hashes(monkeypatch):
         return translated(component, RECORDED.get(code, code))
 
     monkeypatch.setattr(fingerprint, "translated", as_recorded)
+
+
+def use_hashes_of(release, monkeypatch):
+    """Let `fs.preset` give a release's run IDs, whichever Python has recorded them."""
+    if getattr(release, "python", None) != list(sys.version_info[:2]):
+        use_recorded_hashes(monkeypatch)

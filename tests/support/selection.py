@@ -7,11 +7,15 @@
 import os
 from collections import defaultdict
 from fnmatch import fnmatchcase
+from pathlib import Path
 
 import pytest
 
-FIRST_FOLDERS = ("tests/integration/", "tests/sweep/", "tests/project/", "tests/models/")
+TESTS = Path(__file__).parents[1]
+FIRST_FOLDERS = ("report", "sweep", "project", "released", "benchmarks", "models")
 """These folders have the longest files. Starting with them lets the workers finish together."""
+CLUSTER_SPACING = 7
+"""The files between two of tests/integration. Clusters that run together starve one another."""
 
 
 def pytest_configure(config):
@@ -38,16 +42,22 @@ def mark_slow_cases(items):
     return unmatched
 
 
-def folder_rank(item):
+def folder_rank(path):
     for rank, folder in enumerate(FIRST_FOLDERS):
-        if item.nodeid.startswith(folder):
+        if path.is_relative_to(TESTS / folder):
             return rank
     return len(FIRST_FOLDERS)
 
 
 def pytest_collection_modifyitems(config, items):
     if hasattr(config, "workerinput"):  # pytest -n
-        items.sort(key=folder_rank)
+        paths = [*dict.fromkeys(item.path for item in items)]
+        with_clusters = [path for path in paths if path.is_relative_to(TESTS / "integration")]
+        others = sorted((path for path in paths if path not in with_clusters), key=folder_rank)
+        positions = {path: index for index, path in enumerate(others)}
+        for index, path in enumerate(with_clusters):
+            positions[path] = index * CLUSTER_SPACING - 0.5
+        items.sort(key=lambda item: positions[item.path])
 
 
 def fail_if_skipped(report):

@@ -55,6 +55,7 @@ def first(pattern):
 
 
 @pytest.mark.slow_except("_live/*/rounds-*")
+@pytest.mark.final_table(computed=False)
 @pytest.mark.parametrize(
     "pattern",
     [
@@ -180,6 +181,7 @@ OWN_FILES = {
 
 
 @pytest.mark.slow
+@pytest.mark.final_table(computed=False)  # `outcomes` makes the report.
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_each_kind_of_file_may_be_truncated(scenario, capsys):
     Path("mine.py").write_text(METHOD)

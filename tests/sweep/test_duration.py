@@ -35,8 +35,10 @@ def test_estimate_times_a_few_steps_without_saved_runs(tmp_path, monkeypatch):
 @pytest.mark.slow
 def test_estimate_uses_saved_runs_and_skips_completed_ones(tmp_path):
     finish(orchestrator(config(workers=0), str(tmp_path)))
-    completed, estimate = duration.preview(plan(tmp_path, (0, 1, 2)))
+    completed, estimates = duration.preview(plan(tmp_path, (0, 1, 2)))
+    estimate, computing = estimates.splitlines()[:2]
     assert completed == "1 of the runs are already complete"
+    assert computing.startswith("estimated computing for 2 runs")
     assert estimate.endswith("(from earlier runs)")
     assert duration.preview(plan(tmp_path, (0,)))[1] == "nothing is left to run"
     assert duration.expected(plan(tmp_path, (1, 2))) == [estimate]

@@ -9,7 +9,10 @@ from fedscale.engine import extension
 from fedscale.store.checkpoints import checkpoint
 from tests.support.small_sweeps import after_each_round, assert_same_runs, interrupt_at, sweep
 
-pytestmark = pytest.mark.usefixtures("cache", "without_ray")
+pytestmark = [
+    pytest.mark.usefixtures("cache", "without_ray"),
+    pytest.mark.final_table(computed=False),
+]
 
 ALGORITHM = """
 import copy

@@ -38,6 +38,27 @@ def test_longer_run_resumes_from_the_shorter_one(tmp_path, packed):
     assert reading.completed_run_ids(tmp_path, "tiny") >= {short.run_id, long.run_id}
 
 
+@pytest.mark.slow_except("dfrost")
+@pytest.mark.parametrize("method", ["dfrost", "fedavg", "ditto"])
+def test_a_test_subsample_gives_the_rows_of_a_fresh_run(tmp_path, method):
+    keys = {"data.train_size": 80, "data.test_size": 40, "data.eval_size": 10, "eval_every": 1}
+    if method != "dfrost":
+        keys |= {"backbone.name": "mlp", "data.clients": 4}
+    short, long = (config(method, keys, rounds=rounds) for rounds in (2, 3))
+    finish(orchestrator(short, str(tmp_path)))
+    packs.pack(tmp_path, "tiny")
+    assert ready(tmp_path, [long]) == 1
+    orchestrator(long, str(tmp_path), resume=True)  # This attempt is interrupted.
+    finish(orchestrator(long, str(tmp_path), resume=True))
+    finish(orchestrator(long, str(tmp_path / "fresh")))
+    for table in ("rounds", "clients"):
+        extended, fresh = (
+            untimed(reading.load(root / "tiny", table, {"run_id": long.run_id}))
+            for root in (tmp_path, tmp_path / "fresh")
+        )
+        pd.testing.assert_frame_equal(extended, fresh, check_exact=True, check_categorical=False)
+
+
 @pytest.mark.slow
 def test_interrupted_extension_resumes(tmp_path):
     finish(orchestrator(config(rounds=2, eval_every=1), str(tmp_path)))
@@ -72,7 +93,7 @@ def test_run_with_other_settings_starts_from_scratch(tmp_path, change):
     ("method", "keys", "reason"),
     [
         ("fedavg", {"eval_every": 3}, "eval_every=3"),
-        ("fedavg", {"data.eval_size": 10}, "data.eval_size"),
+        ("fedavg", {"data.eval_size": 10, "early_stopping.patience": 9}, "data.eval_size"),
         ("lg_fedavg", {}, "lg_fedavg depends on the number of rounds"),
         ("ccvr", {}, "ccvr depends on the number of rounds"),
     ],

@@ -88,3 +88,14 @@ def test_search_minimizes_rmse_and_never_picks_a_failed_run(cache, capsys, penal
     events = journal.read("results/rmse")[-1]["events"]
     results = [value for kind, _, value in events if kind != "ask"]
     assert len(results) == 4 and results.count(penalty) == 2
+
+
+@pytest.mark.usefixtures("cache", "without_ray")
+def test_a_dead_local_node_ends_the_sweep_with_a_command_to_resume(monkeypatch, capsys):
+    from tests.support import inline_tune, small_sweeps
+
+    monkeypatch.setattr("fedscale.cluster.ray_internals.has_own_raylet_died", lambda: True)
+    monkeypatch.setattr(inline_tune.InlineTuner, "fit", lambda tuner: tuner.stopper.stop_all())
+    assert small_sweeps.sweep("fedavg rounds=1 --seeds 0") == 1
+    output = capsys.readouterr().out
+    assert "Ray's node on this machine has died" in output and "resume with:" in output

@@ -11,7 +11,7 @@ import pytest
 import fedscale as fs
 from fedscale.report.html import html_report
 from fedscale.report.notes.lucky_leads import is_explained, lucky_leads
-from fedscale.report.search.tuned import titled_studies
+from fedscale.report.search.tuned import searches_of
 from fedscale.store.run_ids import hash_settings, search_id
 from fedscale.store.searches import tuning
 from fedscale.sweep.tuning import edges, first_trials, race, widening
@@ -50,7 +50,7 @@ def test_a_default_range_widens_alike_on_any_cluster_and_after_kills(tmp_path, f
 
 def test_a_report_loads_the_trials_of_a_widened_range(tmp_path):
     simulate(plan_of(tmp_path, grid={}), peak(300), slots=8)
-    ((_, study),) = titled_studies(str(tmp_path), "t")
+    ((_, study, _),) = searches_of(str(tmp_path), "t")
     assert len(study.trials) == 12
     assert study.best_params["local.lr"] > 100 * DEFAULT
 
@@ -60,7 +60,7 @@ def test_the_html_report_shows_rates_below_the_range_of_the_effective_rate(tmp_p
     ranges = {"local.lr": "0.1..0.2:log", "optimizer.momentum": "0.8..0.9"}
     board = fs.Benchmark("b", {**SMALL, "local.lr": 0.1}, ranges=ranges, tuner="race")
     fs.Sweep("fedavg", benchmark=board, tune=4, seeds=1, name="t").run(results=str(tmp_path))
-    ((_, study),) = titled_studies(str(tmp_path), "t")
+    ((_, study, _),) = searches_of(str(tmp_path), "t")
     assert min(trial.params["local.lr"] for trial in study.trials) < 0.1
     page = Path(html_report.write(str(tmp_path), ["t"])).read_text()
     assert "won the race of the finalists" in page

@@ -117,7 +117,7 @@ def test_searches_and_tuning_count_their_trials(tmp_path, capsys):
 def test_a_bucket_gets_no_warning_and_an_unknown_model_no_guess(monkeypatch):
     monkeypatch.setattr(storage.shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
     known = Wave(fs.preset("fedavg"), 1)
-    unknown = Wave(fs.preset("fedavg", **{"data.name": "synthetic", "backbone.name": "mlp"}), 1)
+    unknown = Wave(fs.preset("fedavg", backbone=lambda: 1 / 0), 1)
     monkeypatch.setattr(measured_sizes, "measured", {})
     assert len(storage.describe([known], "s3://bucket/results")) == 1
     assert "at least" in storage.describe([known, unknown], "s3://bucket/results")[0]

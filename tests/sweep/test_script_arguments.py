@@ -77,7 +77,7 @@ def test_the_preview_begins_with_hours_runs_and_downloads(monkeypatch, tmp_path,
 
     def preview(*words):
         assert not run_command(cli, ["sweep", "dfrost_eps", "--scale=paper", "--dry-run", *words])
-        text = "\n".join(capsys.readouterr().out.splitlines()[:10])
+        text = "\n".join(capsys.readouterr().out.splitlines()[:12])
         return text, float(re.search(r"24 runs: (\d+) GPU-hours", text)[1])
 
     text, hours = preview()

@@ -158,7 +158,8 @@ def test_batches_are_poisson_samples():
     local = Train(batch_size=3, epochs=1000)
     rng = np.random.default_rng(0)
     schedule = poisson.PoissonSchedule([np.arange(10)], np.ones(1, bool), local, [rng])
-    counts = np.array([np.bincount(rows, minlength=10) for rows, _ in schedule])
+    _, batches = next(schedule.tiles(1, torch.device("cpu")))
+    counts = np.array([np.bincount(batch.rows, minlength=10) for batch in batches])
     assert counts.shape == (4000, 10) and counts.max() == 1
     np.testing.assert_allclose(counts.mean(0), 1 / 4, atol=0.025)
     with_next_step = np.hstack([counts[:-1], counts[1:]])

@@ -31,8 +31,8 @@ UNSEEN = {"data.unseen_clients": 1, "data.local_test": 0.2}
 def test_the_steps_that_ran_spend_the_budget_across_a_crash(method, keys, tmp_path, monkeypatch):
     prepare, steps, stds = private_gradients.PrivateGradients.__init__, Counter(), {}
 
-    def recorded(self, clients, schedule, names):
-        prepare(self, clients, schedule, names)
+    def recorded(self, clients, schedule, *more):
+        prepare(self, clients, schedule, *more)
         for place, std in zip(schedule.order, self.noise_stds, strict=False):
             steps[clients.ids[place]] += schedule.steps[place]
             assert stds.setdefault(clients.ids[place], std) == std

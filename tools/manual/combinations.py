@@ -33,6 +33,7 @@ FEATURES: dict[str, dict[str, Any]] = {
     "[Server optimizer](aggregation.md#server-optimizers)": {"server.name": "adam"},
     "[Simulated time](time.md)": {"devices.name": "lognormal"},
     "[Early stopping](phases.md)": {"early_stopping.patience": 5},
+    "[Weight averaging](weight-averaging.md)": {"weight_averaging.name": "ema"},
     "[Local test sets](personalization.md)": {"data.local_test": 0.25},
     "[Cross-validation](cross-validation.md)": {"data.folds": 5, "data.fold": 0},
     "[A custom loss](algorithms.md), as in FedLC": {"algorithm.name": "fedlc"},

@@ -13,6 +13,7 @@ MEMBERS = {
     "Axis": "of searched choices",
     "Augment": "build",
     "Backbone": "frozen predicts_tokens learner check_data width_arguments",
+    "BatchTransform": "build",
     "Client": """label_counts dataset loader optimizer train model state lr loss predict new_model
         log warn public_loader neighbours count_bytes step shared_rng""",
     "Clients": "trained active participation_weight fit features losses rng log",
@@ -24,6 +25,7 @@ MEMBERS = {
     "Graph": "draw network",
     "Head": "from_statistics feature_statistics measure",
     "Local": "rate train receive",
+    "Loss": "build",
     "Merge": "merge",
     "Metric": "measure",
     "Near": "loss sender_indices mean each choose",

@@ -10,7 +10,7 @@ tensors until `fetch_numbers` reads them all at once.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
@@ -54,6 +54,8 @@ class Activity:
     """The bytes that the hook has declared as sent, by calling `count_bytes`."""
     received_bytes: float = 0
     """The bytes that the hook has declared as received, by calling `count_bytes`."""
+    positions: dict[tuple[int, ...], Iterator[int]] = field(default_factory=dict)
+    """The next positions in the round's schedule, by the `id`s of the trained tensors."""
     optimizers: dict[Any, torch.optim.Optimizer] = field(default_factory=dict)
     """The optimizers that were created from the run's settings, by the key of their saved state."""
     flop_counter: Any = None
@@ -147,10 +149,14 @@ class Activity:
         return {name: values[-1] for name, values in self.logs.items()}
 
 
-def fetch_numbers(activities: Iterable[Activity]) -> None:
-    """Replace the losses and logged values that are on a GPU by numbers, with a single wait."""
+def fetch_numbers(activities: Iterable[Activity], others: Sequence[Tensor] = ()) -> list[float]:
+    """Replace the losses and logged values that are on a GPU by numbers, with a single wait.
+
+    The same transfer reads the scalar tensors `others`, whose values are returned.
+    """
+    fetched: list[Any] = [value.double() if value.is_cuda else value.item() for value in others]
     # Each place is a list and the index at which it holds a tensor.
-    places = []
+    places = [(fetched, i) for i, value in enumerate(fetched) if isinstance(value, Tensor)]
     for activity in activities:
         if not activity.has_pending_numbers:
             continue
@@ -161,3 +167,4 @@ def fetch_numbers(activities: Iterable[Activity]) -> None:
         numbers = torch.stack([values[index] for values, index in places]).tolist()
         for (values, index), number in zip(places, numbers, strict=True):
             values[index] = number
+    return fetched

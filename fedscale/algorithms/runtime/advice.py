@@ -76,7 +76,7 @@ def update_warnings(client: Client, sends_model: bool, is_unchanged: bool) -> li
     # `client.train` records its losses and obeys `local.epochs` and `local.steps`. A call without
     # recorded losses has a training loop of its own, which may ignore both settings.
     has_own_loop = not activity.losses
-    epoch_size = client._epoch_size(client.num_samples)
+    epoch_size = client._epoch_size(client._epoch_length)
     sample_limit = local.steps * local.batch_size
     has_limit = sample_limit > 0  # `local.steps=0` sets no limit.
 

@@ -121,6 +121,7 @@ class BackwardMeter:
         declared_batch_size: the samples of a pass that cannot be attributed, if they are known.
         running_call: the module call that is in progress, if any.
         in_backward: whether a pass is in progress. Activation checkpointing then repeats calls.
+        is_functional: whether modules are treated like functions, so that they start no batch.
     """
 
     effort: Effort
@@ -131,6 +132,7 @@ class BackwardMeter:
     declared_batch_size: float = math.nan
     running_call: _Call | None = None
     in_backward: bool = False
+    is_functional: bool = False
 
     def count_samples(self, count: float) -> None:
         """Record a backward pass of `count` samples."""
@@ -190,7 +192,7 @@ def _call_module(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
     """Run the original `Module.__call__`, and assign its outputs to a `_Call`."""
     meter = _current.meter
     # Autograd hooks cannot be registered in compiled code.
-    if meter is None or torch.compiler.is_compiling() or meter.in_backward:
+    if meter is None or torch.compiler.is_compiling() or meter.in_backward or meter.is_functional:
         return _current.call_module(module, *args, **kwargs)
 
     outer = meter.running_call

@@ -105,7 +105,7 @@ class Algorithm(Part, metaclass=declarations.AlgorithmClass):
         return {"model": client.model.state_dict()}
 
     def client_loss(self, client: Client, outputs: Tensor, y: Tensor) -> Tensor:
-        """Return `client`'s scalar training loss on one mini-batch; by default the task's.
+        """Return `client`'s scalar training loss on one mini-batch; by default `client.loss`.
 
         `outputs` are the model's logits, and `y` the targets. Evaluation keeps the task's loss.
         Unlike a custom `client_update`, this hook lets clients with small models train together.
@@ -144,21 +144,6 @@ class Algorithm(Part, metaclass=declarations.AlgorithmClass):
         The engine leaves these tensors out when it counts the bytes that the client downloads.
         """
         return ()
-
-    @property
-    def correction(self) -> str:
-        """A label for a bug fix that changed this built-in method's results, or ""."""
-        label: str = vars(self).get("_correction", "")
-        return label
-
-    def _with_correction(self, label: str) -> Algorithm:
-        """Return this algorithm with a `correction` that depends on the rest of the run."""
-        if label == vars(self).get("_correction", ""):
-            return self
-        labelled = self.model_copy()
-        # A private attribute of pydantic would enter the hashes of all custom algorithms.
-        vars(labelled)["_correction"] = label
-        return labelled
 
     @property
     def _has_server_hooks(self) -> bool:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from fedscale.algorithms.runtime import features
+from fedscale.algorithms.runtime import declarations, features
 from fedscale.core.feature_checks import refuse
 from fedscale.core.part import ConfigError, Part, RunSettings, Step, overrides_hook
 from fedscale.updates.transform import transforms
@@ -21,10 +21,11 @@ _UNKNOWN_TENSORS = ["model"]
 def check_run(algorithm: Any, run: RunSettings) -> None:
     """Raise a ValueError that names a component with which the algorithm cannot run."""
     _refuse_first(algorithm, _general_conflicts(algorithm, run))
+    if features.has_local_update(run):
+        _refuse_first(algorithm, _local_update_conflicts(algorithm, run))
     # An algorithm's code may use optional features, such as `fs.To` for a separate message to each
     # receiver. This call raises an error if the run does not support one of them.
     features.check_features(algorithm, run)
-    _refuse_first(algorithm, _local_training_conflicts(run))
     # A class may declare the keys of its updates, as in `uploads = ("model", "control")`. The
     # updates can then be checked now, instead of in the first round.
     if algorithm.uploads is not None:
@@ -68,14 +69,24 @@ def _general_conflicts(algorithm: Part, run: RunSettings) -> Iterator[str]:
         yield f"{regime.as_setting} has no clients; {remedy}"
 
 
-def _local_training_conflicts(run: RunSettings) -> Iterator[str]:
-    """Yield the conflicts with settings that change how clients train."""
-    # The built-in component "train" is ordinary local training. A user's component has an `origin`.
-    has_other_local_training = run.local.key != "train" or run.local.origin
-    if has_other_local_training:
+def _local_update_conflicts(algorithm: Any, run: RunSettings) -> Iterator[str]:
+    """Yield the conflicts with a method's local update, such as SCAFFOLD's.
+
+    `CorrectedSteps` finds those that show only when `client_update` runs.
+    """
+    local = run.local
+    if local.origin or not local._only_corrects_gradients:
         yield (
-            f"an fs.Algorithm has its own local training, which replaces {run.local.as_setting}; "
-            "use a method with local.name=train, such as fedavg or dpsgd"
+            f"only the local updates fedprox, scaffold and feddyn combine with an fs.Algorithm, "
+            f"and {local.as_setting} does not; {features.PLAIN_METHOD}"
+        )
+    if declarations.has_own_loop(type(algorithm)):
+        yield features.own_loop_conflict(local)
+    sends_no_model = algorithm.uploads is not None and "model" not in algorithm.uploads
+    if sends_no_model and overrides_hook(local, "initial"):
+        yield (
+            f"{local.as_setting} corrects all weights towards one global model, but the clients "
+            "upload none; use a method such as fedavg or fedprox"
         )
 
 
@@ -155,6 +166,8 @@ def default_aggregation(run: RunSettings) -> list[Part]:
     parts: list[Part] = []
     if overrides_hook(run.merge, "merge"):  # The aggregation rule is not the weighted mean.
         parts.append(run.merge)
+    if run.local is not None and overrides_hook(run.local, "receive"):  # FedDyn's server step
+        parts.append(run.local)
     if run.server:  # The run has a server optimizer.
         parts.append(run.server)
     return parts

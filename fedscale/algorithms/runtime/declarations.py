@@ -9,6 +9,8 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from functools import lru_cache
+from itertools import pairwise
+from types import CodeType
 from typing import TYPE_CHECKING, Any, cast
 
 from pydantic import BaseModel
@@ -110,6 +112,32 @@ def referenced_names(algorithm_class: type, skip: str = "") -> frozenset[str]:
     members = [member for names in namespaces for name, member in names.items() if name != skip]
     codes = [function.__code__ for function in bytecode.reachable_functions(members, classes=())]
     return frozenset(name for code in codes for name in bytecode.referenced_names(code))
+
+
+@cached
+def has_own_loop(algorithm_class: type) -> bool:
+    """Return whether `client_update` computes gradients, and certainly never calls `client.train`.
+
+    If this is unclear, the result is False, and the engine finds out when the hook runs.
+    """
+    classes = own_classes(algorithm_class)
+    hooks = [vars(cls)["client_update"] for cls in classes if "client_update" in vars(cls)]
+    codes = [function.__code__ for function in bytecode.reachable_functions(hooks[:1], classes)]
+    names = {name for code in codes for name in bytecode.referenced_names(code)}
+    computes_gradients = not names.isdisjoint({"backward", "grad"})
+    may_delegate = "client_update" in names or any(map(_may_call_train, codes))
+    return computes_gradients and not may_delegate
+
+
+def _may_call_train(code: CodeType) -> bool:
+    """Return whether code uses the name "train" other than in a module's `train()`."""
+    for current, following in pairwise(disassemble(code)):
+        if isinstance(current.argval, CodeType) and _may_call_train(current.argval):
+            return True
+        is_call_without_arguments = following.opname == "CALL" and not following.arg
+        if current.argval == "train" and not is_call_without_arguments:
+            return True
+    return bool(unknown_instruction(code))
 
 
 def ignores_message(algorithm_class: type, name: str) -> bool:

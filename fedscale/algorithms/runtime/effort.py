@@ -24,6 +24,8 @@ SCHEDULE = "local.lr_schedule"
 """The condition that stands for warm-up, decay and the schedule together."""
 WEIGHT_DECAY = "optimizer.weight_decay"
 AUGMENTATION_KEYS = ("local.random_crop", "local.random_flip", "augment.name")
+BATCH_TRANSFORM = "batch_transform.name"
+LOSS = "loss.name"
 ALL_CONDITIONS = frozenset({*CONDITIONS, LEARNING_RATE})
 
 Extremes = tuple[float, ...]
@@ -104,6 +106,8 @@ def active_conditions(run: Any) -> list[str]:
         "local.random_crop": local.random_crop,
         "local.random_flip": local.random_flip,
         "augment.name": run.augment,
+        BATCH_TRANSFORM: run.batch_transform,
+        LOSS: run.loss,
     }
     return [key for key in CONDITIONS if is_active[key]]
 
@@ -152,5 +156,14 @@ def condition_warnings(run: Any, effort: Effort) -> list[str]:
         warnings.append(
             f"the algorithm does not use {' or '.join(augmentation_keys)}; train on "
             "client.loader() with augment=True"
+        )
+    if BATCH_TRANSFORM in ignored:
+        warnings.append(
+            f"the algorithm does not use {BATCH_TRANSFORM}; train on client.loader() with "
+            "shuffle=True and augment=True"
+        )
+    if LOSS in ignored:
+        warnings.append(
+            f"the algorithm does not use {LOSS}; compute its loss with client.loss(outputs, y)"
         )
     return warnings

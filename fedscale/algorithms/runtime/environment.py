@@ -23,6 +23,8 @@ from fedscale.algorithms.runtime.loss_hook import (
 )
 from fedscale.algorithms.runtime.models import Models
 from fedscale.core.part import RunSettings, overrides_hook
+from fedscale.data.sampling import epoch_lengths
+from fedscale.local.criterion import Criterion, criterion_of
 
 
 @dataclass(frozen=True)
@@ -66,8 +68,8 @@ class Environment:
     @cached_property
     def batches_per_round(self) -> int:
         """The number of mini-batches per round under `regime.mix_after=batch`, and otherwise 0."""
-        # The protocol (`regime`) derives the number from the size of the largest client.
-        max_samples = int(self.context.client_stats["samples"].max(initial=0))
+        # The protocol (`regime`) derives the number from the longest epoch of any client.
+        max_samples = int(epoch_lengths(self.context.client_stats).max(initial=0))
         return int(self.run.regime._batches_per_round(self.run, max_samples))
 
     @cached_property
@@ -87,6 +89,11 @@ class Environment:
             return partial(hook, self.run.algorithm)
         self.warnings.update(unused_loss_warnings(algorithm_class))
         return None
+
+    @cached_property
+    def criterion(self) -> Criterion | None:
+        """The criterion of the setting `loss`, if any."""
+        return criterion_of(self.run, self.context.problem.dataset, self.models.device)
 
     @cached_property
     def has_custom_loss(self) -> bool:

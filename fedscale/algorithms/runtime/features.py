@@ -15,7 +15,7 @@ from fedscale.algorithms.runtime import declarations
 from fedscale.core.feature_checks import refuse
 from fedscale.core.introspection.classes import is_builtin_class
 from fedscale.core.introspection.signatures import is_method
-from fedscale.core.part import ConfigError
+from fedscale.core.part import ConfigError, Part, overrides_hook
 
 # The features, spelled as error messages name them.
 EXCHANGES = "exchanges"  # A round has several exchanges of messages.
@@ -25,6 +25,9 @@ TO = "fs.To"  # An item of an update differs by receiver.
 OWN_CLIENT = "server.client"  # A node's server hook uses that node's client, such as its data.
 RUN_LENGTH = "config.rounds"  # A hook reads the number of rounds.
 OWN_AGGREGATION = "aggregate()"  # The hook `aggregate` never calls the default one.
+
+PLAIN_METHOD = "use a method with local.name=train, such as fedavg or dpsgd"
+"""The remedy for an algorithm that cannot be combined with a method's local update."""
 
 BUILTIN_USERS = {
     TO: {"epidemic", "relaysgd"},
@@ -95,7 +98,36 @@ def obstacle(run: Any, feature: str) -> str:
         )
     if getattr(regime, "average", "") == "none":
         return f"{feature} needs clients that communicate; remove regime.average=none"
+    return _local_update_obstacle(run, feature)
+
+
+def has_local_update(run: Any) -> bool:
+    """Return whether a run's method changes local training, as FedProx and SCAFFOLD do."""
+    # The built-in component "train" is ordinary local training. A user's component has an `origin`.
+    return run.local is not None and bool(run.local.key != "train" or run.local.origin)
+
+
+def _local_update_obstacle(run: Any, feature: str) -> str:
+    """Return why the method's local update rules out a feature, with the remedy, or ""."""
+    if not has_local_update(run):
+        return ""
+    local = run.local
+    if feature == OWN_CLIENT:
+        return f"{local.as_setting} corrects no training with {feature}; {PLAIN_METHOD}"
+    if feature in (EXCHANGES, TO) and overrides_hook(local, "initial"):
+        return (
+            f"{local.as_setting} updates and shares its state once per round, which {feature} "
+            f"would change; {PLAIN_METHOD}"
+        )
     return ""
+
+
+def own_loop_conflict(local: Part) -> str:
+    """Return the cause and the remedy if an algorithm's own loop would bypass a local update."""
+    return (
+        f"a training loop of its own replaces {local.as_setting}; train with "
+        f"client.train(client.model, loss), or {PLAIN_METHOD}"
+    )
 
 
 def protocol_remedy(algorithm: Any, protocols: Sequence[str]) -> str:

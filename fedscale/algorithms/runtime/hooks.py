@@ -171,21 +171,25 @@ class HookCaller:
         learner = self._models.factory.learner
         return faster_operators(learner, self.config.local.batch_size, in_hook=True)
 
-    def call(self, hook: str, party: Party, client_id: int, *arguments: Any) -> Any:
+    def call(
+        self, hook: str, party: Party, client_id: int, *arguments: Any, waits: bool = True
+    ) -> Any:
         """Return `algorithm.<hook>(party, *arguments)`, in a session of its own if none is open.
 
         The seed depends on the run's seed, the hook, the round and `client_id`. A call that
         concerns no particular client, such as the server's `initialize`, passes the ID 0.
+        Without `waits`, the caller reads the losses and logged values from the GPU itself.
         """
         if self._attribute_watcher is None:  # No session is open.
             with self.session():
-                return self.call(hook, party, client_id, *arguments)
+                return self.call(hook, party, client_id, *arguments, waits=waits)
         # `seed_round` is normally the round number. It also differs between the exchanges of
         # messages within a round, so that a client that trains twice makes new random draws.
         (seed,) = self.seeds_for(hook, party._step.seed_round, [client_id])
         result = self.call_in_session(hook, party, seed, *arguments)
         self.check_shared_values(hook)
-        fetch_numbers([party._activity])  # This reads the losses and logged values from the GPU.
+        if waits:
+            fetch_numbers([party._activity])
         return result
 
     def check_shared_values(self, hook: str) -> None:

@@ -7,19 +7,23 @@ is faster than collating single samples.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Set
+from collections.abc import Callable, Iterable, Iterator, Set
+from copy import copy
+from dataclasses import dataclass
 from functools import cache, cached_property, partial
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader, Dataset, Sampler
 
 from fedscale.algorithms.runtime.models import Models
 from fedscale.core import seeds
+from fedscale.core.containers.slicing import batch_slices
 from fedscale.core.introspection.classes import is_builtin_class
 from fedscale.core.torch_internals import tree_flatten, tree_map_only, tree_unflatten
+from fedscale.data.sampling import Sampling
 from fedscale.local.batch_loading import load_rows
 from fedscale.tasks.base import as_targets
 
@@ -27,6 +31,31 @@ BLOCK_BYTES = 2**19
 """A loader preprocesses several small batches at once, as a block of up to about this size."""
 FIRST_BLOCK_BYTES = 2**13
 """The size of the first block, which is small because a loop may stop after its first batch."""
+
+
+@dataclass(frozen=True)
+class PrefetchingLoad:
+    """A function that loads batches, and can be told the rows of the coming ones to read ahead."""
+
+    load: Callable[[np.ndarray], tuple[Any, Tensor]]
+    announce: Callable[[Iterable[np.ndarray]], None]
+
+    def __call__(self, rows: np.ndarray) -> tuple[Any, Tensor]:
+        """Return the batch `(x, y)` in the given rows."""
+        return self.load(rows)
+
+
+def _load_subset(
+    load: Callable[[np.ndarray], tuple[Any, Tensor]], rows: np.ndarray
+) -> Callable[[np.ndarray], tuple[Any, Tensor]]:
+    """Return a function whose row i is row `rows[i]` of `load`."""
+
+    def load_chosen(chosen: np.ndarray) -> tuple[Any, Tensor]:
+        return load(rows[chosen])
+
+    if not isinstance(load, PrefetchingLoad):
+        return load_chosen
+    return PrefetchingLoad(load_chosen, lambda batches: load.announce(map(rows.take, batches)))
 
 
 class Samples(Dataset[tuple[Any, Tensor]]):
@@ -43,6 +72,8 @@ class Samples(Dataset[tuple[Any, Tensor]]):
         get_rows: Callable[[], np.ndarray] | None = None,
         on_read: Callable[[int], None] = lambda size: None,
         first_block_samples: int = 0,
+        *,
+        sampling: Sampling | None = None,
     ) -> None:
         """Wrap a function that loads batches.
 
@@ -55,12 +86,16 @@ class Samples(Dataset[tuple[Any, Tensor]]):
             first_block_samples: the number of samples that a `Loader` may load in its first block
                 of batches. A client passes as many as fit into `FIRST_BLOCK_BYTES`, or 0 for a
                 single batch.
+            sampling: how a shuffling `Loader` draws the rows. Without it, it permutes them.
         """
         self.size = size
         self.load = load
         self.get_rows = get_rows
         self.on_read = on_read
         self.first_block_samples = first_block_samples
+        self.sampling = sampling
+        self.load_batch: Callable[[np.ndarray], tuple[Any, Tensor]] | None = None
+        """Replaces `load` in a `Loader`, and must get exactly one mini-batch."""
 
     @cached_property
     def rows(self) -> np.ndarray:
@@ -85,8 +120,22 @@ class Samples(Dataset[tuple[Any, Tensor]]):
         if indices is None:
             return self
         rows = self.rows[_positions(indices, self.size)]
-        # Row i of the subset is row `rows[i]` of this dataset.
-        return Samples(len(rows), lambda chosen: self.load(rows[chosen]), on_read=self.on_read)
+        sampling = None if self.sampling is None else self.sampling[rows]
+        subset = Samples(
+            len(rows),
+            _load_subset(self.load, rows),
+            on_read=self.on_read,
+            sampling=sampling,
+        )
+        if load_batch := self.load_batch:
+            subset.load_batch = _load_subset(load_batch, rows)
+        return subset
+
+    def with_batches(self, load_batch: Callable[[np.ndarray], tuple[Any, Tensor]]) -> Samples:
+        """Return a copy whose mini-batches, unlike its single samples, come from `load_batch`."""
+        samples = copy(self)
+        samples.load_batch = load_batch
+        return samples
 
 
 def _positions(indices: Any, size: int) -> np.ndarray:
@@ -175,6 +224,20 @@ def _needs_shuffling(groups: np.ndarray, is_public: bool) -> bool:
     return True
 
 
+class _RandomSampler(Sampler[int]):
+    """The `sampler` attribute of a `Loader` that draws its epochs."""
+
+    def __init__(self, sampling: Sampling, rng: np.random.Generator) -> None:
+        self.sampling = sampling
+        self.rng = rng
+
+    def __len__(self) -> int:
+        return self.sampling.epoch_length
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self.sampling.draw(self.rng).tolist())
+
+
 class Loader(DataLoader[tuple[Any, Tensor]]):
     """A `DataLoader` that loads whole mini-batches instead of collating single samples.
 
@@ -218,14 +281,19 @@ class Loader(DataLoader[tuple[Any, Tensor]]):
         if is_initialized and "_is_complete" not in attributes:
             attributes["_is_complete"] = True  # The attributes are copied only once.
             shuffle = self.rng is not None and len(self.dataset) > 0
+            sampler = None
+            if self.rng is not None and self.dataset.sampling is not None:
+                sampler = _RandomSampler(self.dataset.sampling[self.dataset.rows], self.rng)
+                shuffle = False
             standard_loader = DataLoader(
-                self.dataset, self.batch_size, shuffle, drop_last=self.drop_last
+                self.dataset, self.batch_size, shuffle, sampler, drop_last=self.drop_last
             )
             attributes.update(vars(standard_loader) | attributes)  # Existing attributes stay.
         return object.__getattribute__(self, name)  # This raises AttributeError if it is missing.
 
     def __len__(self) -> int:
-        size = len(self.dataset)
+        sampling = self.dataset.sampling
+        size = len(self.dataset) if self.rng is None or sampling is None else sampling.epoch_length
         if self.drop_last:
             return size // self.batch_size
         return math.ceil(size / self.batch_size)
@@ -234,11 +302,22 @@ class Loader(DataLoader[tuple[Any, Tensor]]):
         # `order` lists the stored rows in the order in which this epoch yields them.
         if self.rng is None:
             order = self.dataset.rows
+        elif self.dataset.sampling is not None:
+            order = self.dataset.sampling.draw(self.rng)
         else:  # Shuffling makes the positions irrelevant, so the rows are permuted directly.
             order = np.arange(len(self.dataset))
             self.rng.shuffle(order)
         batch_size = self.batch_size
         order = order[: len(self) * batch_size]  # This applies `drop_last`.
+        load = self.dataset.load_batch or self.dataset.load
+        if isinstance(load, PrefetchingLoad):
+            load.announce(order[batch] for batch in batch_slices(len(order), batch_size))
+
+        if load_batch := self.dataset.load_batch:
+            for batch in batch_slices(len(order), batch_size):
+                self.on_read(len(order[batch]))
+                yield load_batch(order[batch])
+            return
 
         # Each pass of the loop loads a block of `block_batches` batches, and yields them in turn.
         start = 0

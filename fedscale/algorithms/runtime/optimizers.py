@@ -10,7 +10,7 @@ its own update rule for many clients at once. Its SGD, Adam and AdamW map to the
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, cast
 
 import torch
@@ -21,6 +21,7 @@ from fedscale.core.part import Clients
 from fedscale.core.payload import Payload
 from fedscale.core.torch_internals import add_to_all, scale_all, sums, tree_map_only
 from fedscale.local import lean_optimizers
+from fedscale.local.group_schedules import GroupSchedule, RoundSchedule
 from fedscale.local.optimizers import SGD, Adam, AdamW, Optimizer
 from fedscale.local.plain import batched_gradients, batched_parameters
 from fedscale.local.torch_optimizers import TorchOptimizer
@@ -104,24 +105,33 @@ def parameters_in(groups: Iterable[Mapping[str, Any]]) -> list[Tensor]:
 def torch_optimizer(
     groups: list[dict[str, Any]],
     names: Mapping[int, str],
-    settings: Optimizer,
+    schedule: RoundSchedule,
     get_clients: Callable[[], Clients],
     is_internal: bool,
+    *,
+    model: nn.Module | None,
+    positions: Iterator[int] | None,
 ) -> torch.optim.Optimizer:
     """Return the run's optimizer for the given parameter groups.
 
     Args:
         groups, names: the result of `parameter_groups`.
-        settings: the run's optimizer settings.
+        schedule: has the run's optimizer settings, and the round's rates and momenta.
         get_clients: returns the `clients` argument that a custom optimizer's `init` takes.
         is_internal: whether only `client.train` uses the optimizer. The user's code then never sees
             it, so it need not be a real `torch.optim` optimizer.
+        model: the module that has these parameters, if it is known.
+        positions: each step's position in `schedule`, or None if all have the first.
     """
+    settings = schedule.optimizer()
+    if settings._takes_model:
+        _check_parameters_of(model, groups, settings)
+    group_schedule = GroupSchedule(schedule, groups, model)
     # These are the options, such as "weight_decay", that the user has set for single groups.
     group_options = sorted({key for group in groups for key in group} - {"params", "lr", "name"})
     options: dict[str, Any] = {"lr": groups[0]["lr"], "weight_decay": settings.weight_decay}
     # The types must match exactly, because a subclass of SGD or Adam may have another update rule.
-    if is_internal and type(settings) is SGD and not group_options:
+    if is_internal and type(settings) is SGD and not (group_options or schedule.varies):
         return cast(torch.optim.Optimizer, _InternalSGD(groups, settings))
 
     optimizer: torch.optim.Optimizer
@@ -131,7 +141,7 @@ def torch_optimizer(
             groups, momentum=settings.momentum, nesterov=nesterov, **options
         )
     elif isinstance(settings, TorchOptimizer):
-        optimizer = settings._build(groups)
+        optimizer = settings._build(groups, model)
     elif type(settings) is Adam or type(settings) is AdamW:
         adam_class = lean_optimizers.Adam if type(settings) is Adam else lean_optimizers.AdamW
         optimizer = adam_class(groups, betas=(settings.beta1, settings.beta2), **options)
@@ -143,12 +153,29 @@ def torch_optimizer(
     else:
         optimizer = _ComponentOptimizer(groups, names, settings, get_clients())
 
+    group_schedule.apply(optimizer)
+    if positions is not None:
+        optimizer.register_step_pre_hook(
+            lambda stepping, *_: group_schedule.apply(stepping, next(positions))
+        )
+
     # `_ComponentOptimizer` clips the gradients in its own `step`.
     if settings.max_grad_norm and not isinstance(optimizer, _ComponentOptimizer):
         optimizer.register_step_pre_hook(lambda stepping, *_: _clip(stepping, settings))
     if not is_internal:
         _keep_scheduled_rates(optimizer)
     return optimizer
+
+
+def _check_parameters_of(
+    model: nn.Module | None, groups: list[dict[str, Any]], settings: Optimizer
+) -> None:
+    own_ids = set(map(id, model.parameters())) if model else set()
+    if not all(id(parameter) in own_ids for parameter in parameters_in(groups)):
+        raise ValueError(
+            f"{settings.as_setting} takes the model, but this method trains other tensors; let the "
+            "function take parameters instead"
+        )
 
 
 def _keep_scheduled_rates(optimizer: torch.optim.Optimizer) -> None:
@@ -174,6 +201,52 @@ def _keep_scheduled_rates(optimizer: torch.optim.Optimizer) -> None:
     optimizer.register_load_state_dict_post_hook(reschedule)
 
 
+def correct_gradients(
+    optimizer: torch.optim.Optimizer, correct: Callable[[], None], on_step: Callable[[], None]
+) -> None:
+    """Make a result of `torch_optimizer` call `correct` between clipping and each update.
+
+    `on_step` is called once per step, even if the step computes the gradients several times.
+    """
+
+    def before_update() -> None:
+        on_step()
+        correct()
+
+    def before_step(_: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        before_update()
+        if len(args) == 1:  # The first argument is the optimizer, and the second any closure.
+            return None
+
+        def closure() -> Any:
+            loss = args[1]()
+            correct()
+            return loss
+
+        return (args[0], closure), kwargs
+
+    if isinstance(optimizer, _InternalSGD | _ComponentOptimizer):
+        optimizer.before_update = before_update
+    else:
+        optimizer.register_step_pre_hook(before_step)
+
+
+def unit_step(
+    optimizer: torch.optim.Optimizer, group: Mapping[str, Any], number: int, buffer: float
+) -> tuple[float, float]:
+    """Return the size of step `number`, from 1, if the gradient and the rate are always 1.
+
+    The second result is the momentum buffer of `group` after that step, given the one before it.
+    """
+    if "momentum" not in group and isinstance(optimizer, _InternalSGD | _ComponentOptimizer):
+        numbers = torch.tensor([number - 1, number], dtype=torch.float64)
+        before, after = optimizer._settings.effective_steps(numbers).tolist()
+        return after - before, 0.0
+    momentum = group.get("momentum", 0.0)
+    buffer = momentum * buffer + 1
+    return (1 + momentum * buffer if group.get("nesterov") else buffer), buffer
+
+
 def _clip(optimizer: Any, settings: Optimizer) -> None:
     """Clip the joint norm of all gradients, if the run sets a limit."""
     if settings.max_grad_norm:
@@ -183,6 +256,8 @@ def _clip(optimizer: Any, settings: Optimizer) -> None:
 
 class _InternalSGD:
     """The steps of `torch.optim.SGD` without its hooks and options, which slow small models."""
+
+    before_update: Callable[[], None] | None = None
 
     def __init__(self, groups: list[dict[str, Any]], settings: SGD) -> None:
         self.param_groups = groups
@@ -199,6 +274,8 @@ class _InternalSGD:
         settings = self._settings
         buffers = self._buffers
         _clip(self, settings)
+        if self.before_update:
+            self.before_update()
         with torch.no_grad():
             for group in self.param_groups:
                 parameters = [tensor for tensor in group["params"] if tensor.grad is not None]
@@ -251,6 +328,8 @@ class _InternalSGD:
 class _ComponentOptimizer(torch.optim.Optimizer):
     """Runs an `fs.Optimizer` that `torch.optim` does not have, such as SAM or a custom one."""
 
+    before_update: Callable[[], None] | None = None
+
     def __init__(
         self, groups: Any, names: Mapping[int, str], settings: Optimizer, clients: Clients
     ) -> None:
@@ -299,6 +378,8 @@ class _ComponentOptimizer(torch.optim.Optimizer):
                 closure()
             write_back((params, Payload(original)))
         _clip(self, settings)
+        if self.before_update:
+            self.before_update()
 
         # `settings.init` returns one dict of state tensors ("moments") for all parameters, whereas
         # PyTorch stores state per parameter. The whole dict is therefore stored under the first.

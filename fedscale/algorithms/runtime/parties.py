@@ -23,6 +23,7 @@ Each class lists the members that hooks use first, and its private ones after th
 from __future__ import annotations
 
 import copy
+import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import suppress
 from functools import cached_property, partial
@@ -36,10 +37,22 @@ from torch import Tensor, nn
 
 from fedscale.algorithms.runtime import backward, features, values
 from fedscale.algorithms.runtime.activity import Activity
-from fedscale.algorithms.runtime.effort import AUGMENTATION_KEYS, LEARNING_RATE, SCHEDULE
+from fedscale.algorithms.runtime.corrected_steps import CorrectedSteps
+from fedscale.algorithms.runtime.effort import (
+    AUGMENTATION_KEYS,
+    BATCH_TRANSFORM,
+    LEARNING_RATE,
+    SCHEDULE,
+)
 from fedscale.algorithms.runtime.environment import Environment
 from fedscale.algorithms.runtime.fixed_layers import split_off_fixed_layers
-from fedscale.algorithms.runtime.loader import FIRST_BLOCK_BYTES, Loader, Samples, sample_order
+from fedscale.algorithms.runtime.loader import (
+    FIRST_BLOCK_BYTES,
+    Loader,
+    PrefetchingLoad,
+    Samples,
+    sample_order,
+)
 from fedscale.algorithms.runtime.loss_hook import custom_loss
 from fedscale.algorithms.runtime.models import set_mode
 from fedscale.algorithms.runtime.optimizer_groups import optimizer_groups
@@ -52,18 +65,20 @@ from fedscale.algorithms.runtime.training_loop import (
     layers_in_eval_mode,
     record_training,
     take_steps,
+    training_loss,
 )
 from fedscale.core import seeds
 from fedscale.core.containers.mappings import without
 from fedscale.core.part import Step
 from fedscale.core.payload import Payload
+from fedscale.data.sampling import Sampling
 from fedscale.local.batch_loading import load_rows, plan_batches
-from fedscale.local.batching import current_batch
+from fedscale.local.batching import PlannedBatch, current_batch
 from fedscale.local.clients import Clients
 from fedscale.local.epochs import count_steps, epoch_size
+from fedscale.local.group_schedules import RoundSchedule
 from fedscale.local.poisson import hides_sample_counts
 from fedscale.local.random_batches import has_random_transforms
-from fedscale.local.sgd import scheduled_optimizer
 from fedscale.tasks.base import as_targets
 from fedscale.updates.isolation import without_data
 
@@ -112,6 +127,8 @@ class Party:
     """Holds the `state` of a live node, in place of `_encoded_state`; None for other parties."""
     _reused_module: ReusedModule | None = None
     """Holds the module that all calls of a live node get as their `model`; None for others."""
+    _corrected_steps: CorrectedSteps | None = None
+    """In `client_update`, applies the method's local update, such as SCAFFOLD's, if it has one."""
 
     def __init__(
         self,
@@ -218,8 +235,11 @@ class Party:
         return seeds.component_stream(self.config.seed, "<shared>", self.step)
 
     def loss(self, outputs: Any, y: Tensor) -> Tensor:
-        """Return the task's mean loss, given a model's `outputs` and the targets `y`."""
-        return self._environment.models.factory.loss(outputs, y)
+        """Return the mean training loss, given a model's `outputs` and the targets `y`.
+
+        This is the criterion of the setting `loss`, or else the task's loss.
+        """
+        return training_loss(self._environment, self._activity, outputs, y)
 
     def predict(
         self, model: nn.Module, x: Any, weights: Mapping[str, Tensor] | None = None
@@ -343,10 +363,15 @@ class Party:
         groups, names, description = optimizer_groups(
             parameters, model, is_internal, self._applied_rates, self._reused_module
         )
-        run = self._environment.run
-        settings = scheduled_optimizer(run.optimizer, run, self._step)
+        schedule = self._round_schedule()
         optimizer = torch_optimizer(
-            groups, names, settings, self._clients_for_optimizer, is_internal
+            groups,
+            names,
+            schedule,
+            self._clients_for_optimizer,
+            is_internal,
+            model=model,
+            positions=self._positions(schedule, tuple(names)) if schedule.varies else None,
         )
 
         # A hook may create several optimizers. Each needs a key under which its state is stored, so
@@ -371,6 +396,24 @@ class Party:
             )
         created[key] = optimizer
         return optimizer
+
+    def _round_schedule(self) -> RoundSchedule:
+        step = self._step
+        batch = step._position.batch, self._environment.batches_per_round
+        return RoundSchedule(self._environment.run, step.cycle or max(1, step.round), batch)
+
+    def _positions(
+        self, schedule: RoundSchedule, tensor_ids: tuple[int, ...]
+    ) -> Iterator[int] | None:
+        """Return the positions of the steps on some tensors, which all their optimizers share."""
+        if not (num_steps := self._planned_steps()):
+            return None
+        positions = (schedule.position(index, num_steps) for index in itertools.count())
+        return self._activity.positions.setdefault(tensor_ids, positions)
+
+    def _planned_steps(self) -> int:
+        """Return the party's number of steps in a round. A server has no such number."""
+        return 0
 
     def _applied_rates(self, names: Sequence[str]) -> dict[str, float]:
         """Return each parameter name's learning rate, and record that the hook follows it."""
@@ -591,7 +634,8 @@ class Client(Party):
         """Return a loader that yields one epoch of preprocessed `(x, y)` batches on the device.
 
         In `client_update` under `regime.mix_after=batch`, it yields only the current mini-batch,
-        unless `batch_size`, `shuffle` or `indices` is given.
+        unless `batch_size`, `shuffle` or `indices` is given. If the data has a random sampler, the
+        loader follows it, but without `shuffle` or `augment` it yields each sample once.
 
         Args:
             batch_size: by default `local.batch_size`.
@@ -600,7 +644,8 @@ class Client(Party):
                 follows `local.drop_last` and skips a single sample that BatchNorm would refuse,
                 and a loader without `shuffle` or `augment` keeps all samples.
             augment: whether to apply the random transforms of the dataset, of the setting
-                `augment`, and of `local.random_crop` and `local.random_flip`.
+                `augment`, and of `local.random_crop` and `local.random_flip`. With `shuffle`, the
+                setting `batch_transform` applies too, so the targets may be probabilities.
             indices: the positions of the samples to load, from 0, or a boolean mask; by default
                 all. Both refer to the order of `dataset` and of `shuffle=False`.
         """
@@ -609,15 +654,30 @@ class Client(Party):
         if self._has_one_batch and shuffle and batch_size is None and indices is None:
             # This loader's dataset consists of the current mini-batch, which needs no shuffling.
             rows = self._current_batch_indices()
-            load = self._load_augmented if augment else self._new_load_function(augment=False)
+            load = self._load_training_batch if augment else self._new_load_function(augment=False)
             batch = Samples(len(rows), lambda chosen: load(rows[chosen]))
             return Loader(batch, size, rng=None, drop_last=bool(drop_last), on_read=on_read)
         samples = self.dataset if augment else self._new_dataset(augment=False)
+        if shuffle and augment and self.config.batch_transform is not None:
+            samples = samples.with_batches(self._load_training_batch)
         samples = samples.subset(indices)
         rng = self._batch_rng if shuffle else None
+        sampling = samples.sampling if shuffle else None
+        length = len(samples) if sampling is None else sampling.epoch_length
         if drop_last is None:
-            drop_last = shuffle and augment and self._epoch_size(len(samples), size) < len(samples)
+            drop_last = shuffle and augment and self._epoch_size(length, size) < length
         return Loader(samples, size, rng, drop_last, on_read)
+
+    @cached_property
+    def _sampling(self) -> Sampling | None:
+        """How the client draws its epochs, or None if it shuffles its samples."""
+        sampling: Sampling | None = self._environment.train_split._sampling
+        return None if sampling is None else sampling[self._environment.context._rows_of(self.id)]
+
+    @property
+    def _epoch_length(self) -> int:
+        """The number of samples that the client draws per epoch, before a last batch is dropped."""
+        return self.num_samples if self._sampling is None else self._sampling.epoch_length
 
     def _epoch_size(self, num_samples: int, batch_size: int = 0) -> int:
         """Return how many of `num_samples` samples one epoch of training uses."""
@@ -634,10 +694,13 @@ class Client(Party):
     ) -> TrainResult:
         """Train a model on the client's data with the run's optimizer.
 
+        In `client_update`, the parameters of `client.model` get the gradient correction of the
+        run's method, such as FedProx's or SCAFFOLD's.
+
         Args:
             model: the module, which is put in training mode.
-            loss: a function `loss(model, x, y)` that returns a scalar. The default is the task's
-                loss or, in `client_update`, the `client_loss` that your algorithm defines.
+            loss: a function `loss(model, x, y)` that returns a scalar. The default is
+                `client.loss` or, in `client_update`, the `client_loss` that your algorithm defines.
             parameters: the tensors or parameter groups to update; by default those of `model`.
             epochs: by default `local.epochs`. `local.steps` limits the number of steps.
             loader: the `(x, y)` batches of one epoch; by default `client.loader()`.
@@ -664,6 +727,8 @@ class Client(Party):
         eval_mode_layers = layers_in_eval_mode(model) if activity.checks_mistakes else []
         set_mode(model, training=True)
 
+        if self._corrected_steps:
+            self._corrected_steps.begin(optimizer, vars(self).get("model"))
         steps_before = activity.steps
         # The run reports how many samples each method backpropagates. With the default loss and
         # loader, each backward pass covers one batch, whose size `take_steps` reports. Otherwise,
@@ -684,6 +749,8 @@ class Client(Party):
             )
         finally:
             backward.use_meter(previous_meter)
+            if self._corrected_steps:
+                self._corrected_steps.end()
         if self._is_in_client_update():
             self._record_rate(optimizer)
 
@@ -726,11 +793,13 @@ class Client(Party):
         run = self._environment.run
         local = self.config.local
         num_epochs = local.epochs if epochs is None else epochs
-        repeats_samples = num_epochs > 1 and self.num_samples
+        repeats_samples = num_epochs > 1 and self.num_samples and self._sampling is None
         # An epoch may be cut short by `local.steps`, by the protocol's limits for single clients,
         # or by mixing after every mini-batch.
         has_step_limit = local.steps or self._step.step_limits or self._step._position.batch
         if not run.fast_paths or not repeats_samples or has_step_limit or self._is_augmented:
+            return None
+        if run.batch_transform is not None:
             return None
         if run.devices:  # Simulated time counts the operations of the method as it is written.
             return None
@@ -744,6 +813,13 @@ class Client(Party):
         return last_layers, Loader(
             cached_inputs, local.batch_size, self._batch_rng, drop_last, on_read
         )
+
+    def _planned_steps(self) -> int:
+        local = self.config.local
+        limits = [local.epochs * len(self.loader()), local.steps]  # 0 is no limit.
+        if self._step.step_limits:
+            limits.extend(self._step.step_limits.at([self.id]))
+        return min((int(limit) for limit in limits if int(limit)), default=0)
 
     def _training_batches(self, loader: Iterable[Any] | None, epochs: int | None) -> Iterator[Any]:
         """Return the batches of all epochs of `train`, up to the run's limits on its steps."""
@@ -787,7 +863,7 @@ class Client(Party):
         update, so a shorter or longer call gets a proportional limit.
         """
         local = self.config.local
-        ordinary_steps = count_steps(local, self._epoch_size(self.num_samples))
+        ordinary_steps = count_steps(local, self._epoch_size(self._epoch_length))
         if local.steps:
             num_batches = min(num_batches, local.steps)
         return max(1, num_batches * self._max_steps_by_deadline // max(1, ordinary_steps))
@@ -799,7 +875,7 @@ class Client(Party):
             return
         for _ in range(count):
             self._activity.count_batch(len(rows))
-            yield self._load_augmented(rows)
+            yield self._load_training_batch(rows)
 
     def _current_batch_indices(self) -> np.ndarray:
         """Return the indices of the current mini-batch's samples under `regime.mix_after=batch`."""
@@ -814,6 +890,7 @@ class Client(Party):
             self.num_samples,
             context._batch_orders,
             context.learner,
+            sampling=self._sampling,
         )
 
     # Loading the client's samples
@@ -854,6 +931,7 @@ class Client(Party):
             get_rows,
             on_read=self._activity.count_samples,
             first_block_samples=first_block_samples,
+            sampling=self._sampling if augment else None,
         )
 
     @cached_property
@@ -861,7 +939,14 @@ class Client(Party):
         """The function that loads augmented batches, which all loaders of this call share."""
         return self._new_load_function(augment=True)
 
-    def _new_load_function(self, augment: bool) -> Load:
+    @cached_property
+    def _load_training_batch(self) -> Load:
+        """The function that loads one mini-batch, and also applies the run's `batch_transform`."""
+        if self.config.batch_transform is None:
+            return self._load_augmented
+        return self._new_load_function(augment=True, transforms_batches=True)
+
+    def _new_load_function(self, augment: bool, transforms_batches: bool = False) -> Load:
         """Return a function that loads a batch, given indices from 0 to `num_samples` − 1."""
         environment = self._environment
         local = environment.run.local
@@ -870,28 +955,38 @@ class Client(Party):
         activity = self._activity
         inputs, labels, rows = self._stored_samples
         load_and_augment = None
-        if augment and self._is_augmented:
+        applied = (*AUGMENTATION_KEYS, BATCH_TRANSFORM) if transforms_batches else AUGMENTATION_KEYS
+        if transforms_batches or (augment and self._is_augmented):
             stored = self._own_view.data.stored
             # `plan_batches` returns two things: a schedule of batches, and a function that loads
-            # and augments a batch. Only the function is needed, because the hook chooses its own
-            # batches. The mask `nobody_trains` keeps the schedule empty.
+            # and augments a batch. The schedule's batches are not needed, because the hook chooses
+            # its own. The mask `nobody_trains` keeps the schedule empty.
             nobody_trains = np.zeros(1, bool)
-            _, load_and_augment = plan_batches(
-                stored, nobody_trains, local, iter([self._batch_rng]), self._own_view
+            schedule, load_and_augment = plan_batches(
+                stored,
+                nobody_trains,
+                local,
+                iter([self._batch_rng]),
+                self._own_view,
+                transforms_batches=transforms_batches,
             )
 
         def batch(indices: np.ndarray) -> tuple[Any, Tensor]:
             chosen = rows[indices]  # These index `inputs` and `labels`.
             if load_and_augment:
-                # The second argument has the batch size of each client, of which there is one.
-                x, y = load_and_augment(chosen, [len(chosen)])
-                activity.effort.applied.update(AUGMENTATION_KEYS)
+                x, y = load_and_augment(PlannedBatch(chosen, counts=[len(chosen)]))
+                activity.effort.applied.update(applied)
             else:
                 x = load_rows(inputs, chosen)
                 y = load_rows(labels, chosen)
             # `factory.inputs` turns the stored samples into the inputs that the model takes.
             return environment.models.factory.inputs(x), as_targets(y.to(device))
 
+        if load_and_augment and (announce := schedule.announce):
+            return PrefetchingLoad(
+                batch,
+                lambda batches: announce(PlannedBatch(rows[own], [len(own)]) for own in batches),
+            )
         return batch
 
     @cached_property

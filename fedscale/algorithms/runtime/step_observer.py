@@ -35,6 +35,8 @@ class StepObserver:
     def before_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         """Note whether an optimizer has state, such as momentum, before it takes a step."""
         self._had_state_before_step = any(optimizer.state.values())
+        if self.party is not None and (corrected := self.party._corrected_steps):
+            corrected.refuse_own_step(optimizer, vars(self.party).get("model"))
 
     def after_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         """Count an optimizer's step, and record which of the run's conditions it has applied."""

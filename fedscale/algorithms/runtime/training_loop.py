@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from fedscale.algorithms.runtime.activity import Activity
 from fedscale.algorithms.runtime.autograd_graph import leaves_of
 from fedscale.algorithms.runtime.backward import trainable_parameters
+from fedscale.algorithms.runtime.effort import LOSS
 from fedscale.algorithms.runtime.environment import Environment
 from fedscale.algorithms.runtime.opacus_use import wrapped_by_opacus
 from fedscale.core.torch_internals import version_of
@@ -55,6 +56,17 @@ class _PendingResult(TrainResult):
         return repr(self._fetched())
 
 
+def training_loss(environment: Environment, activity: Activity, outputs: Any, y: Tensor) -> Tensor:
+    """Return a batch's mean loss under the setting `loss`, or else under the task."""
+    factory = environment.models.factory
+    criterion = environment.criterion
+    if criterion is None:
+        return factory.loss(outputs, y)
+    if torch.is_grad_enabled():  # A loss that is only measured says nothing about training.
+        activity.effort.applied.add(LOSS)
+    return criterion(factory.logits(outputs), y)
+
+
 def take_steps(
     model: nn.Module,
     loss: Callable[[nn.Module, Any, Tensor], Tensor] | None,
@@ -86,7 +98,10 @@ def take_steps(
     def compute_gradients() -> Tensor:
         """Compute the gradients for `x` and `y`, the current batch of the loop below."""
         optimizer.zero_grad()
-        batch_loss = loss(model, x, y) if loss else factory.loss(factory.call(model, x), y)
+        if loss:
+            batch_loss = loss(model, x, y)
+        else:
+            batch_loss = training_loss(environment, activity, factory.call(model, x), y)
         if not isinstance(batch_loss, Tensor) or batch_loss.numel() != 1:
             raise TypeError("the loss function must return a scalar tensor; use .mean()")
         is_first_batch = not losses

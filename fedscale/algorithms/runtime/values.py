@@ -19,16 +19,19 @@ An array's `name` is its index in the list of arrays, as a string. For example:
     {"w": tensor, "n": 3}  ->  ["dict", [["w", ["tensor", "0", False, False, False]], ["n", 3]]]
 
 An encoded row starts with the length of its content in 8 bytes. The content is a safetensors file
-with the arrays and the tree's JSON, and it is followed by zeros as padding.
+with the arrays and the tree's JSON, and it is followed by zeros as padding. Within a worker, a row
+may instead refer to a value that stays on the GPU; see `reference_to`.
 """
 
 from __future__ import annotations
 
 import json
 import math
+import secrets
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
+from weakref import WeakValueDictionary
 
 import numpy as np
 import torch
@@ -57,7 +60,7 @@ class UnsupportedValueError(TypeError):
     """A message, update or state holds something that cannot be saved or sent."""
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, weakref_slot=True)
 class Packed:
     """A nested value as a tree that JSON can hold, and the arrays to which the tree refers.
 
@@ -266,6 +269,33 @@ def _as_row(content: bytes) -> np.ndarray:
     return row
 
 
+_REFERENCE = b"\xff" * 8
+"""Starts a reference, in the place of a length that no content has."""
+_TOKEN_BYTES = 16
+_referenced: WeakValueDictionary[bytes, Packed] = WeakValueDictionary()
+
+
+def reference_to(value: Packed) -> np.ndarray:
+    """Return a row that `decode` accepts in this process for as long as `value` exists."""
+    reference = _REFERENCE + secrets.token_bytes(_TOKEN_BYTES)
+    _referenced[reference] = value
+    return np.frombuffer(reference, np.uint8)[None].copy()
+
+
+def _referenced_value(row: np.ndarray) -> Packed | None:
+    start = row.reshape(-1)[: len(_REFERENCE) + _TOKEN_BYTES].tobytes()
+    return _referenced[start] if start.startswith(_REFERENCE) else None
+
+
+def without_references(rows: np.ndarray) -> list[np.ndarray]:
+    """Return each of the rows as a (1, n) array that holds its value, and not a reference."""
+    referenced = [_referenced_value(row) for row in rows]
+    encoded = iter(encode_packed([value for value in referenced if value]))
+    return [
+        next(encoded) if value else row[None] for row, value in zip(rows, referenced, strict=True)
+    ]
+
+
 def is_empty(row: np.ndarray) -> bool:
     """Return whether an encoded row holds no value."""
     return not row.reshape(-1)[:8].any()
@@ -276,6 +306,8 @@ def decode(row: np.ndarray, frozen: Mapping[str, Tensor], device: torch.device |
 
     Tensors that were on an accelerator are put on `device`.
     """
+    if referenced := _referenced_value(row):
+        return referenced.copy().unpack(frozen)
     flat = row.reshape(-1)
     length = int.from_bytes(flat[:8].tobytes(), "little")
     if not length:

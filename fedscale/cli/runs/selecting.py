@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import difflib
 import os
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import pandas as pd
 
@@ -37,19 +37,38 @@ def table_of(sweep: StoredSweep) -> pd.DataFrame:
     return trials.numbered(sweep.runs, sweep.trials).assign(sweep=sweep.name)
 
 
-def select(sweeps: Sequence[StoredSweep], selectors: Sequence[str]) -> Chosen:
-    """Return the runs that meet every COLUMN=VALUE, and have one of the given IDs or hashes."""
+def select(
+    sweeps: Sequence[StoredSweep],
+    selectors: Sequence[str],
+    planned_keys: Collection[str] = (),
+    planned_ids: Collection[str] = (),
+) -> Chosen:
+    """Return the runs that meet every COLUMN=VALUE, and have one of the given IDs or hashes.
+
+    The planned settings and runs are valid selectors, even if no stored run has them.
+    """
     tables = {sweep: table_of(sweep) for sweep in sweeps}
-    if names := [word for word in selectors if "=" not in word]:
-        run_ids = set[str]().union(*(_named_runs(sweeps, name) for name in names))
+    if names := {word for word in selectors if "=" not in word}:
+        others = sorted(names.difference(planned_ids))
+        run_ids = names.union(*(_named_runs(sweeps, name) for name in others))
         tables = {sweep: runs[runs["run_id"].isin(run_ids)] for sweep, runs in tables.items()}
-    columns = sorted({column for runs in tables.values() for column in runs.columns})
+    stored_columns = (column for runs in tables.values() for column in runs.columns)
+    columns = sorted({"run_id", "status", *planned_keys, *stored_columns})
     for key, _, text in (word.partition("=") for word in selectors if "=" in word):
         if key not in columns:
             (closest,) = difflib.get_close_matches(key, columns, n=1, cutoff=0)
             raise ConfigError(f"{key}={text}: no run has this column; did you mean {closest}?")
         tables = {sweep: _matching_in(sweep, runs, key, text) for sweep, runs in tables.items()}
     return {sweep: runs for sweep, runs in tables.items() if len(runs)}
+
+
+def among(runs: pd.DataFrame, selectors: Sequence[str]) -> pd.DataFrame:
+    """Return the rows that meet every COLUMN=VALUE, and have one of the given IDs."""
+    if run_ids := [word for word in selectors if "=" not in word]:
+        runs = runs[runs["run_id"].isin(run_ids)]
+    for key, _, text in (word.partition("=") for word in selectors if "=" in word):
+        runs = _matching(runs, key, text)
+    return runs
 
 
 def require(sweeps: Sequence[StoredSweep], selectors: Sequence[str]) -> Chosen:

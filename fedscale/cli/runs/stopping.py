@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from fedscale.cli.runs import listing, selecting
 from fedscale.config import ConfigError
 from fedscale.core.keys import RUNS
-from fedscale.store import stop_requests
+from fedscale.store import planned, stop_requests
 from fedscale.store.current import COLUMN, StoredSweep, split_folder
 from fedscale.store.io import files, lock
 from fedscale.store.parquet import frames, reading, replacements
@@ -15,49 +15,85 @@ from fedscale.store.searches.trials import VALIDATION
 
 
 def stop(folder: str, selectors: Sequence[str]) -> None:
-    """Stop the selected runs. If only settings select them, also stop those that start later."""
+    """Stop the selected runs, including those that have not started yet."""
+    plans = {place: planned.read(place) for place in _running_folders(folder)}
+    planned_keys = {key for plan in plans.values() for key in plan.keys}
+    planned_ids = {run_id for plan in plans.values() for run_id in plan.runs}
     with replacements.shown():
-        sweeps = _running_sweeps(folder)
-        selected = selecting.select(sweeps, selectors)
+        sweeps = {place: StoredSweep(place) for place in plans if reading.is_sweep(place)}
+        selected = selecting.select([*sweeps.values()], selectors, planned_keys, planned_ids)
     unfinished = {sweep: runs[runs["status"] == "running"] for sweep, runs in selected.items()}
     unfinished = {sweep: runs for sweep, runs in unfinished.items() if len(runs)}
-    settings = _settings(sweeps, selectors)
-    if not unfinished and not settings:
+    waiting = {
+        place: _waiting_runs(plan, sweeps.get(place), selectors) for place, plan in plans.items()
+    }
+    stored_keys = (frames.setting_names(sweep.runs) for sweep in sweeps.values())
+    settings = _settings(planned_keys.union(*stored_keys), selectors)
+    num_waiting = sum(map(len, waiting.values()))
+    if not (unfinished or num_waiting or settings):
         raise ConfigError(
             f"{' '.join(selectors)}: no running run matches; see `fedscale watch {folder}`"
         )
-    for sweep in sweeps:
-        run_ids = unfinished[sweep]["run_id"].tolist() if sweep in unfinished else []
+    for place, run_ids in waiting.items():
+        if (sweep := sweeps.get(place)) and sweep in unfinished:
+            run_ids.extend(unfinished[sweep]["run_id"])
         if run_ids or settings:
-            stop_requests.add(sweep.folder, stop_requests.StopRequest(run_ids, settings))
+            stop_requests.add(place, stop_requests.StopRequest(run_ids, settings))
 
     listing.print_runs(unfinished)
     count = sum(map(len, unfinished.values()))
-    later = f", and any that starts later with {' '.join(selectors)}" if settings else ""
-    print(f"stopping {count} {'run' if count == 1 else 'runs'}{later}")
+    line = f"stopping {count} {'run' if count == 1 else 'runs'}"
+    if num_waiting:
+        line += f" and {num_waiting} not yet started"
+    elif settings:
+        line += f", and any that starts later with {' '.join(selectors)}"
+    print(line)
     print("repeat the sweep's command to resume stopped runs; a search counts them as pruned")
 
 
-def _running_sweeps(folder: str) -> list[StoredSweep]:
-    """Return the sweeps in `folder` that are training. While one tunes, those are its trials."""
-    root, name = split_folder(files.join(files.absolute_path(folder)))
-    trials = files.join(root, name + VALIDATION)
-    is_bucket = root.partition("?")[0].endswith(":")  # It has no neighbours.
-    is_tuning = not is_bucket and reading.is_sweep(trials) and lock.is_locked(trials)
-    sweeps = [StoredSweep(trials)] if is_tuning else selecting.open_sweeps(folder)
-    running = [sweep for sweep in sweeps if sweep.name != RUNS and lock.is_locked(sweep.folder)]
+def _running_folders(folder: str) -> list[str]:
+    """Return the running sweeps in `folder`. While one tunes, those are its trials."""
+    path = files.join(files.absolute_path(folder))
+    if lock.is_locked(path):
+        running = [path]
+    else:
+        names = [name for name in files.subfolders(path) if name[0] not in "._" and name != RUNS]
+        places = (files.join(path, name) for name in names)
+        running = [place for place in places if lock.is_locked(place)]
     if not running:
         raise ConfigError(
             f"{files.display_path(folder)}: no sweep is running there; name the folder of a "
             "running sweep, or stop a single run with Ctrl-C"
         )
-    return running
+    return list(dict.fromkeys(stage for place in running for stage in _stages(place)))
 
 
-def _settings(sweeps: Sequence[StoredSweep], selectors: Sequence[str]) -> list[tuple[str, str]]:
+def _stages(folder: str) -> list[str]:
+    """Return the folders of a running sweep that its next runs may belong to."""
+    root, name = split_folder(folder)
+    if root.partition("?")[0].endswith(":"):  # A bucket has no neighbours.
+        return [folder]
+    trials = files.join(root, name + VALIDATION)
+    if lock.is_locked(trials):
+        return [trials]
+    return [folder, trials] if planned.read(trials).keys else [folder]
+
+
+def _waiting_runs(
+    plan: planned.Planned, sweep: StoredSweep | None, selectors: Sequence[str]
+) -> list[str]:
+    """Return the IDs of the selected runs that are planned, and neither training nor finished."""
+    runs = plan.to_frame()
+    if sweep:
+        stored = sweep.runs[sweep.runs["status"].isin(["running", "completed", "diverged"])]
+        has_begun = set(stored["run_id"]) - sweep._stored.run_index.outdated
+        runs = runs[~runs["run_id"].isin(has_begun)]
+    return selecting.among(runs, selectors)["run_id"].tolist()
+
+
+def _settings(keys: Collection[str], selectors: Sequence[str]) -> list[tuple[str, str]]:
     """Return the selectors as (key, values) if all of them are settings, and otherwise none."""
-    keys = {"method", "seed"}.union(*(frames.setting_names(sweep.runs) for sweep in sweeps))
-    keys.discard(COLUMN)
+    settings = {"method", "seed", *keys} - {COLUMN, "label"}
     parts = [word.partition("=") for word in selectors]
-    are_settings = all(equals and key in keys for key, equals, _ in parts)
+    are_settings = all(equals and key in settings for key, equals, _ in parts)
     return [(key, text) for key, _, text in parts] if are_settings else []

@@ -2,7 +2,14 @@
 
 All analyses of bytecode read it through this module. A later Python may add an instruction that
 writes or reads what an analysis looks for, so each analysis asks `unknown_instruction` and then
-makes its safe assumption.
+makes its safe assumption:
+
+- `identity.code` hashes every global that the code names.
+- `models.inspection.writes` lets clients send every buffer that the code names.
+- `models.inspection.tracer` and `algorithms.runtime.side_effects` let clients train one at a time.
+- `algorithms.runtime.declarations` copies messages, and assumes that a class uses every reserved
+  name that it mentions, and that it may call `client.train`.
+- `bytecode.outside_variables` copies every global that a custom metric names.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Python evaluates annotations only when they are read. They may therefore contain a name that is
 undefined, such as one imported under `TYPE_CHECKING`, which becomes a forward reference here.
+Python also adds a function to a class for its annotations, so read a user's annotations and methods
+only through this module.
 """
 
 from __future__ import annotations

@@ -51,11 +51,11 @@ class SparseVector:
 
         The result is 0 for a client that has no stored element.
         """
-        clients = np.asarray(clients)
-        result = np.zeros(len(clients), self.dtype)
+        wanted = np.asarray(clients)
+        result = np.zeros(len(wanted), self.dtype)
         if len(self.ids):
-            positions = np.searchsorted(self.ids, clients).clip(max=len(self.ids) - 1)
-            stored = self.ids[positions] == clients
+            positions = np.searchsorted(self.ids, wanted).clip(max=len(self.ids) - 1)
+            stored = self.ids[positions] == wanted
             result[stored] = self.values[positions[stored]]
         return result
 

@@ -18,6 +18,26 @@ def check_mask_syntax(options: loading.ReadOptions) -> None:
     options._encoding.ranges()  # This parses both settings; the result is not needed.
 
 
+def check_one_split_rule(options: loading.ReadOptions) -> None:
+    """Reject `data.order_by` beside groups, because a series need not end in whole groups."""
+    if options.order_by and (options.group_by or options._grouping):
+        raise ValueError(
+            f"data.order_by={options.order_by}: data.group_by, or {{group}} in data.layout, "
+            "already decides how samples are held out; use only one of them"
+        )
+
+
+def check_merged_labels(name: str, options: loading.ReadOptions) -> None:
+    """Reject `data.merge_labels` beside its opposite, or for built-in images."""
+    if options.exact_labels:
+        raise ValueError("data.merge_labels=true: data.exact_labels says the opposite; remove one")
+    if name in catalogue.CATALOGUE:
+        raise ValueError(
+            "data.merge_labels=true: this built-in dataset has no labels to merge; remove the "
+            "setting"
+        )
+
+
 def reject_custom_data_settings(options: loading.ReadOptions) -> None:
     """Reject the settings that select a table's column or a folder's layout."""
     for key in COLUMN_SETTINGS:

@@ -40,7 +40,7 @@ from fedscale.store.io.atomic import atomic_path, remove_leftovers
 
 log = logging.getLogger(__name__)
 
-CACHE_VERSION = "27"
+CACHE_VERSION = "28"
 """Cache version. Increment it whenever the same files would be read differently."""
 _SIZES = "sizes.json"
 MANY_IMAGES = 5_000

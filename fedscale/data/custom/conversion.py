@@ -29,12 +29,14 @@ from fedscale.data.custom.identities import (
     input_hashes,
     repeating_ids,
     similar_groups,
+    value_columns,
     without_inputs,
 )
+from fedscale.data.custom.images import float_images
 from fedscale.data.custom.images.decoding import Decoder
 from fedscale.data.custom.images.float_images import UNROUNDED
 from fedscale.data.custom.joining import join_images
-from fedscale.data.custom.lazy_samples import LazySamples
+from fedscale.data.custom.lazy_samples import LazySamples, range_samples
 from fedscale.data.custom.masks.mask_encoding import UNSTATED, MaskEncoding
 from fedscale.data.custom.masks.masks import are_masks, encode_masks, match_images
 from fedscale.data.custom.metadata import DEFAULT_OPTIONS, ReadOptions, UserData
@@ -43,6 +45,9 @@ from fedscale.data.custom.related_samples import Finding, find_relations
 from fedscale.data.custom.site_checks import refuse_splits_as_clients
 from fedscale.data.custom.summary import build_dataset
 from fedscale.data.custom.table import (
+    COLUMNS_REVISION,
+    FILE,
+    FOLDER,
     NO_GROUPS,
     SPLIT_NAMES,
     SPLIT_REVISION,
@@ -53,7 +58,7 @@ from fedscale.data.custom.table import (
     name_key,
 )
 from fedscale.data.custom.tables.chosen_columns import require_columns
-from fedscale.data.custom.tables.examination import examine
+from fedscale.data.custom.tables.examination import Examination, examine
 from fedscale.data.custom.tables.frame import Frame, format_ignored, is_prose
 from fedscale.data.custom.tables.parsing import FileFormat
 from fedscale.data.custom.test_set import choose_test_set, clients_of, training_clients
@@ -112,10 +117,11 @@ def convert_splits(
 
     # Encode the labels. Each sample gets a class index. Regression targets, multi-label indicators
     # and masks are also kept, as `targets`.
-    if are_masks(train.labels):
-        encoded_labels = _encode_masks(splits, side, encoding)
-    else:
-        encoded_labels = _encode_labels(splits, amounts, _options.exact_labels)
+    encoded_labels = (
+        _encode_masks(splits, side, encoding)
+        if are_masks(train.labels)
+        else _encode_labels(splits, amounts, _options.exact_labels)
+    )
 
     # Find the columns that are no features. A table's features are encoded only after the test set
     # is known, but other samples are converted now, to find their copies.
@@ -124,7 +130,8 @@ def convert_splits(
     owners = None if original_clients is None else original_clients[:size]
     is_drawn = test is None and train._fold_numbers is None
     finds_relations = _options.group_by != NO_GROUPS and not train.built_in
-    table = examine(splits[0], encoded_labels, owners, text, is_drawn and finds_relations)
+    draws_groups = is_drawn and finds_relations and not _options.order_by
+    table = examine(splits[0], encoded_labels, owners, text, draws_groups)
     train = table.train
     splits = [train, *splits[1:]]
 
@@ -139,7 +146,8 @@ def convert_splits(
         copies = input_hashes(samples, train.built_in, len(splits[-1].labels))
     found = Finding(Relations(groups))
     if finds_relations:
-        found = find_relations(table, copies, groups, owners, is_drawn)
+        inputs = table.sample.columns or samples.items
+        found = find_relations(table, inputs, copies, groups, owners, _options.order_by)
 
     # Choose the test set. It may take all samples of a client, so the clients that train are
     # renumbered. Both arrays have each sample's client index, or are None without client IDs.
@@ -178,9 +186,39 @@ def convert_splits(
         refuse_splits_as_clients(train, data.client_names)
     data = _for_later_splits(data, splits, samples, _options.folds)
     if left_out or (found.is_inferred and is_drawn) or (_validation and data._is_split_by_runs):
-        revision = SPLIT_REVISION
-    data = replace(data, revision=max(data.revision, revision))
+        revision = _split_revision(train)
+    data = _with_questions(data, table, encoded_labels, found)
+    data = replace(data, revision=max(data.revision, revision, _pixels_revision(samples)))
     return data, samples.corrected or encoded_labels.corrected or train.corrected
+
+
+def _split_revision(train: RawSplit) -> int:
+    has_columns = value_columns(train).keys() - {FOLDER, FILE}
+    return COLUMNS_REVISION if has_columns else SPLIT_REVISION
+
+
+def _with_questions(
+    data: UserData, table: Examination, encoded: labels.EncodedLabels, found: Finding
+) -> UserData:
+    """Store the errors that ask for a setting, because only a run knows whether they concern it."""
+    metadata = replace(
+        data.metadata,
+        _column_question=table.question,
+        _label_question=encoded.question,
+        _split_question=found.question,
+    )
+    return replace(data, metadata=metadata)
+
+
+def _pixels_revision(samples: Samples) -> int:
+    """Return the mark of float images of unknown range that have a few extreme pixels, or 0."""
+    items = samples.items
+    if isinstance(items, Texts) or UNROUNDED in samples.preprocessing:
+        return 0
+    if float_images.channel_axis(items.dtype, items.shape[1:]) is None:
+        return 0
+    images = float_images.channels_last(range_samples(items))
+    return float_images.EXTREME_PIXELS_REVISION if float_images.has_extreme_pixels(images) else 0
 
 
 def _convert_inputs(
@@ -209,8 +247,12 @@ def _convert_inputs(
         )
     if not isinstance(samples.items, Texts):  # Only texts can be trained on without labels.
         _require_labels(splits)
-    is_at_random = test is None and train._fold_numbers is None and not options.group_by
-    if is_at_random and "text" in samples.preprocessing:
+    is_at_random = test is None and train._fold_numbers is None
+    if (
+        is_at_random
+        and not (options.group_by or options.order_by)
+        and "text" in samples.preprocessing
+    ):
         next_character.refuse_random_split(samples.items, train.labels)
     return samples
 

@@ -18,8 +18,10 @@ from fedscale.data.checks.sample_hashes import byte_hashes
 from fedscale.data.custom.labels import similar_names
 from fedscale.data.custom.lazy_samples import LazySamples
 from fedscale.data.custom.mapped import stored_channels
-from fedscale.data.custom.table import BadDataError, RawSplit, name_key
+from fedscale.data.custom.packing import InputArrays
+from fedscale.data.custom.table import FILE, FOLDER, BadDataError, RawSplit, name_key
 from fedscale.data.custom.tables.chosen_columns import (
+    match_columns,
     require_columns,
     without_columns,
 )
@@ -30,6 +32,7 @@ from fedscale.data.custom.tables.frame import (
     is_prose,
     is_string,
 )
+from fedscale.data.custom.tables.name_parts import name_part, split_selection
 from fedscale.data.custom.text.texts import Texts
 from fedscale.data.custom.validation import MAX_SEARCHED_BYTES
 from fedscale.data.custom.values import Samples
@@ -88,7 +91,12 @@ def group_hashes(splits: Sequence[RawSplit], group_by: str, groups: np.ndarray) 
 
 
 def _group_columns(train: RawSplit, group_by: str) -> list[str]:
-    available = [*value_columns(train), train.client] if train.client else value_columns(train)
+    available = [*value_columns(train), train.client] if train.client else [*value_columns(train)]
+    keys = set(map(name_key, available))
+    for selection in group_by.split("+"):
+        column, part = split_selection(selection)
+        if part and name_key(column) in keys:
+            available.append(selection)
     return require_columns("data.group_by", group_by, available)
 
 
@@ -129,13 +137,22 @@ def repeating_ids(splits: Sequence[RawSplit], samples: Samples) -> dict[str, np.
         return {}
     settings = samples.preprocessing
     inputs = {encoder["name"] for encoder in settings.get("columns", ())}
-    inputs |= {settings.get("text"), *settings.get("parts", ())}
+    inputs |= {settings.get("text"), *settings.get("parts", ()), *input_fields(train)}
+    if not isinstance(train.items, Frame):
+        inputs |= {FOLDER, FILE}
     ids = {
         name: _encode(splits, name)[0]
         for name, column in value_columns(train).items()
-        if name not in inputs and looks_like_id(name, column)
+        if name not in inputs and _looks_like_id(name, column)
     }
     return {name: codes for name, codes in ids.items() if _repeats(codes)}
+
+
+def input_fields(split: RawSplit) -> list[str]:
+    """Return the names of a model's several inputs, which may also be fields of the samples."""
+    if isinstance(split.items, InputArrays):
+        return list(split.items.arrays)
+    return [name for name, _, _ in split.preprocessing.get("layout", ())]
 
 
 def _repeats(codes: np.ndarray) -> int:
@@ -143,12 +160,12 @@ def _repeats(codes: np.ndarray) -> int:
     return int(np.count_nonzero(ordered[1:] == ordered[:-1]))
 
 
-def looks_like_id(name: str, column: pa.ChunkedArray) -> bool:
+def _looks_like_id(name: str, column: pa.ChunkedArray) -> bool:
     """Return whether a column has the name of an ID, or too many codes for categories."""
     if not name:
         return False
     has_codes = is_string(column) and not is_prose(name, column)
-    return is_id(name) or (has_codes and has_high_cardinality(column))
+    return is_id(name, column) or (has_codes and has_high_cardinality(column))
 
 
 def value_columns(split: RawSplit) -> dict[str, pa.ChunkedArray]:
@@ -191,7 +208,11 @@ def _values(split: RawSplit, name: str, is_client: bool) -> pa.ChunkedArray:
 
     if is_client and split.clients is not None:
         return pa.chunked_array([pa.array(split.clients, from_pandas=True)])
-    return value_columns(split).get(name, pa.chunked_array([pa.nulls(len(split.labels))]))
+    columns = value_columns(split)
+    column, part = split_selection(name)
+    if name not in columns and (found := match_columns(column, columns)[0]) and part:
+        return name_part(as_strings(columns[found[0]]), part)
+    return columns.get(name, pa.chunked_array([pa.nulls(len(split.labels))]))
 
 
 def as_strings(column: pa.ChunkedArray) -> Any:

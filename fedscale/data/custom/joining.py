@@ -30,8 +30,10 @@ from fedscale.data.custom.table import (
     name_key,
 )
 from fedscale.data.custom.tables.frame import Frame, is_string
+from fedscale.data.custom.tables.parsing import concatenate
 from fedscale.data.custom.text.texts import Texts
 from fedscale.data.custom.values import pad_to_longest
+from fedscale.data.sampling import Sampling
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -102,6 +104,7 @@ def _join_splits(by_client: Mapping[Any, RawSplit]) -> RawSplit:
         tokens=any(split.tokens for split in splits) or _are_ragged(samples),
         indices=_join_numbers([split.indices for split in splits], sizes),
         _related=_join_numbers([split._related for split in splits], sizes),
+        _sampling=Sampling.join([split._sampling for split in splits], sizes),
         files=frozenset().union(*(split.files for split in splits)),
         # `client` names the column or folder level that a split's client IDs came from, if any.
         client="",
@@ -282,8 +285,7 @@ def _join_frames(parts: Sequence[Frame]) -> Frame:
     import pyarrow as pa
 
     try:
-        tables = [part.columns for part in parts]
-        return Frame(pa.concat_tables(tables, promote_options="permissive"))
+        return Frame(concatenate([part.columns for part in parts]))
     except pa.ArrowException as error:
         raise BadDataError(
             f"column types differ between the clients ({str(error)[:120]}); give each column the "

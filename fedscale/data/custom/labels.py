@@ -36,9 +36,12 @@ from fedscale.data.partition import partitioning
 
 HELD_OUT = 5
 """Without a test set, one in this many samples of each class is held out."""
-_MERGED_CASE_REVISION = 30
+_MERGED_CASE_REVISION = 31
 """Marks data with labels that differ only in case or spacing. No other mark may be larger, because
 only the hash tells this reading from that with `data.exact_labels`."""
+_YES_AND_NO = ({"yes", "no"}, {"true", "false"}, {"y", "n"})
+_SLIP_RATIO = 20
+"""A spelling is a slip if the usual one is this many times as frequent, and no class is as rare."""
 QUANTILE_BINS = 10
 """Number of quantile bins that stand in for classes when regression data is partitioned."""
 _MAX_COMPARED = 10_000
@@ -58,6 +61,7 @@ class EncodedLabels:
         targets: float64 regression targets (N,) or (N, K), float32 multi-label indicators (N, K) or
             masks (N, H, W); None for classification.
         revision, corrected: marks that enter the dataset's hash, as in `RawSplit`.
+        question: the error about classes that were merged although they may differ, or "".
     """
 
     names: tuple[str, ...]
@@ -66,6 +70,7 @@ class EncodedLabels:
     corrected: bool = False
     targets: np.ndarray | None = None
     revision: int = 0
+    question: str = ""
 
     @property
     def labels_are(self) -> str:
@@ -322,7 +327,9 @@ def _merge_duplicate_classes(
 def _merge_case_variants(encoded: EncodedLabels) -> EncodedLabels:
     """Merge classes such as "yes" and "Yes", each under its most frequent spelling."""
     keys = [_case_key(name) for name in encoded.names]
-    if len(set(keys)) == len(keys):
+    if {key.lower() for key in keys} in _YES_AND_NO:
+        keys = [key.lower() for key in keys]
+    if len(set(keys)) in (1, len(keys)):  # A single class cannot be what is meant.
         return encoded
     counts = np.bincount(encoded.numbers)
     name_by_key: dict[str, str] = {}
@@ -345,12 +352,35 @@ def _merge_case_variants(encoded: EncodedLabels) -> EncodedLabels:
         numbers=new_indices[encoded.numbers],
         notes=(*encoded.notes, note),
         revision=_MERGED_CASE_REVISION,
+        question=_case_question(encoded.names, new_names, counts),
     )
+
+
+def _case_question(names: Sequence[str], merged_names: Sequence[str], counts: np.ndarray) -> str:
+    """Return the error about a merged spelling that may be a class of its own, or ""."""
+    count_of = dict(zip(names, counts.tolist(), strict=True))
+    smallest_class = min(count_of[name] for name in merged_names)
+    words = {name.lower() for name in names}
+    answers = {word for pair in _YES_AND_NO if pair <= words for word in pair}
+    for name, usual in zip(names, merged_names, strict=True):
+        count = count_of[name]
+        is_slip = _SLIP_RATIO * count <= count_of[usual] and 4 * count <= smallest_class
+        if not (is_slip or name.lower() in answers or _spaced(name) == _spaced(usual)):
+            return (
+                f"the labels {usual[:40]!r} and {name[:40]!r} differ only in case; set "
+                "data.exact_labels=true if they are different classes, or data.merge_labels=true "
+                "if they are one"
+            )
+    return ""
+
+
+def _spaced(name: str) -> str:
+    return re.sub(r"[\s_]+", " ", normalize_name(name))
 
 
 def _case_key(name: str) -> str:
     """Return a name without the differences of case and spacing that have no meaning."""
-    key = re.sub(r"[\s_]+", " ", normalize_name(name)).lower()
+    key = _spaced(name).lower()
     # Case tells apart single letters, as in handwriting, and the genotypes AA, Aa and aa.
     return name if len(set(key)) == 1 else key
 
@@ -623,7 +653,8 @@ def match_classes(
     names = list(reference)
     # Each name is looked up as it is, and then by its `name_key`, which ignores case and spacing.
     # A name that the reference lacks gets the index −1 for now.
-    index_by_name = {name_key(name): number for number, name in enumerate(names)}
+    unmatched = set(names) - set(other)  # Beside its own spelling, another one is another class.
+    index_by_name = {name_key(name): n for n, name in enumerate(names) if name in unmatched}
     index_by_name |= {name: number for number, name in enumerate(names)}
     new_indices = np.array(
         [index_by_name.get(name, index_by_name.get(name_key(name), -1)) for name in other], np.int64

@@ -20,10 +20,16 @@ from fedscale.identity import serialization
 from fedscale.identity.datasets import identify_code
 
 _CHECKED_SAMPLES = 16
+_RANGE_SAMPLES = 512
+"""The number of lazily read images whose extreme values are taken to be black and white."""
 
 
 class UnreadableSampleError(BadDataError):
     """A dataset has failed to return a sample, for example because its file is missing."""
+
+
+class ChangedSampleError(BadDataError):
+    """A sample is no longer the one that the run's ID covers."""
 
 
 class Batch(NamedTuple):
@@ -215,6 +221,11 @@ def _describe(samples: Any) -> str:
     if isinstance(samples, LazySamples | np.ndarray):
         return f"{samples.dtype} {samples.shape[1:]}"
     return "other inputs than arrays"
+
+
+def range_samples(images: Any) -> Any:
+    """Return the images from which their range is taken: all, or some of the lazy ones."""
+    return images[images.spread_rows(_RANGE_SAMPLES)] if isinstance(images, LazySamples) else images
 
 
 def map_samples(convert: Callable[[Any], Any], samples: Any) -> Any:

@@ -39,7 +39,7 @@ from fedscale.data.custom.metadata import (
     short_name,
 )
 from fedscale.data.custom.opening import open_source
-from fedscale.data.custom.python import in_memory, objects
+from fedscale.data.custom.python import in_memory, loader_transforms, objects
 from fedscale.data.custom.table import BadDataError
 
 __all__ = [
@@ -116,6 +116,16 @@ def register_dataset(value: Any) -> str:
     else:
         divided.discard(name)
     return name
+
+
+def mixing_function_of(data: Any) -> Any:
+    """Return the `collate_fn` that mixes the training samples, if any, of a dataset or its name."""
+    if isinstance(data, str):
+        source = in_memory.sources.get(data)
+        return source.mixing_function if source else None
+    if not loader_transforms.has_custom_collate(data):
+        return None
+    return loader_transforms.mixing_function(data, objects.find_clients(data))
 
 
 def inspect_dataset(

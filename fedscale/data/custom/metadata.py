@@ -25,6 +25,7 @@ from fedscale.data.custom.values import UINT8_RANGE, Concatenation
 from fedscale.data.partition.client_names import NameIndex
 from fedscale.data.partition.partitioning import balanced_subset
 from fedscale.data.partition.refitting import with_training_categories
+from fedscale.data.sampling import Sampling
 from fedscale.store.warning_kinds import kind_of, tagged
 
 HUB_PREFIX, ARRAYS_PREFIX = "hf:", "arrays:"
@@ -45,8 +46,8 @@ class ReadOptions(NamedTuple):
         client: the column or folder level of the client IDs; empty to detect it.
         layout: the pattern of a folder's paths; empty to detect it.
         validation: whether the run needs the samples of the validation set.
-        use_validation, group_by, keep_columns, exclude_columns, split_column, exact_labels: the
-            data settings of these names.
+        use_validation, group_by, keep_columns, exclude_columns, split_column, exact_labels,
+            order_by: the data settings of these names.
         folds: the number of folds. With folds, all samples form the training split, which each run
             divides when it loads the data.
     """
@@ -68,6 +69,7 @@ class ReadOptions(NamedTuple):
     split_column: str = ""
     folds: int = 0
     exact_labels: bool = False
+    order_by: str = ""
 
     @property
     def _grouping(self) -> str:
@@ -77,8 +79,9 @@ class ReadOptions(NamedTuple):
         return self.group_by or ("group" if has_field(self.layout, GROUP) else "")
 
     @property
-    def _column_choices(self) -> tuple[str, str, str]:
-        return self.group_by, self.keep_columns, self.exclude_columns
+    def _column_choices(self) -> tuple[str, ...]:
+        choices = self.group_by, self.keep_columns, self.exclude_columns
+        return (*choices, self.order_by) if self.order_by else choices  # Run IDs depend on this.
 
     @property
     def _encoding(self) -> MaskEncoding:
@@ -122,6 +125,8 @@ class DatasetMetadata:
         _validation: the number of samples that were read from that set. They come last.
         _identity_names: what each column of `UserData._identities` stands for.
         _is_imputed: whether means have replaced some of a table's cells.
+        _column_question, _label_question, _split_question: errors that ask the user to state a
+            column's role, whether some labels are one class, and how splits are drawn; or "".
     """
 
     sha256: str
@@ -148,6 +153,9 @@ class DatasetMetadata:
     _validation: int = 0
     _identity_names: tuple[str, ...] = ()
     _is_imputed: bool = False
+    _column_question: str = ""
+    _label_question: str = ""
+    _split_question: str = ""
 
     @property
     def _has_relations(self) -> bool:
@@ -224,6 +232,7 @@ class UserData:
         client_names: for each client index, the name that the client has in the user's data.
         _identities: (N, K) the values that the overlap check compares, or None.
         _is_missing: (columns, N) the empty cells of a table that has some or is read for folds.
+        _sampling: how training draws the samples, or None without a random sampler.
     """
 
     metadata: DatasetMetadata
@@ -236,6 +245,7 @@ class UserData:
     client_names: Any = ()
     _identities: np.ndarray | None = None
     _is_missing: np.ndarray | None = None
+    _sampling: Sampling | None = None
 
     def _identity(self, *wanted: str) -> np.ndarray | None:
         """Return the values of the first of the `wanted` identities that the data has."""
@@ -272,6 +282,7 @@ class UserData:
             _related=self._related,
             _is_series=DATES in self.metadata._identity_names,
             _identities=self._identities,
+            _sampling=self._sampling,
         )
 
     def _split(self, train: bool) -> Split:
@@ -297,6 +308,7 @@ class UserData:
             _related=None if self._related is None else self._related[rows],
             _is_series=DATES in self.metadata._identity_names,
             _identities=None if self._identities is None else self._identities[rows],
+            _sampling=None if self._sampling is None else self._sampling[rows],
         )
 
     def _select_from_both_splits(self, is_selected: np.ndarray) -> Split:

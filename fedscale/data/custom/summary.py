@@ -30,6 +30,7 @@ from fedscale.data.custom.tables.frame import Frame
 from fedscale.data.custom.text.texts import TEXT, Texts
 from fedscale.data.custom.validation import find_problems, subsample
 from fedscale.data.custom.values import Concatenation, Samples
+from fedscale.data.sampling import Sampling
 from fedscale.data.scaling import FeatureStatistics
 from fedscale.data.size_limits import check_padding
 
@@ -78,6 +79,7 @@ def build_dataset(
         metadata = replace(metadata, clients=int(clients.max()) + 1)
     # The largest revision of any step enters the dataset's hash.
     revision = max(samples.revision, encoded.revision, *(split.revision for split in splits))
+    size = len(train.labels)
     data = UserData(
         metadata,
         items=samples.items,
@@ -87,6 +89,7 @@ def build_dataset(
         targets=encoded.targets,
         revision=revision,
         client_names=client_names,
+        _sampling=Sampling.join([train._sampling, None], [size, len(testing) - size]),
     )
     return _with_identities(data, identities) if identities else data
 

@@ -18,6 +18,7 @@ from typing import Any
 
 import numpy as np
 
+from fedscale.data.sampling import Sampling
 from fedscale.store import warning_kinds
 
 
@@ -41,7 +42,10 @@ REVISION = 4
 LAYOUT_REVISION = 5
 """Marks folders whose subfolders are sites or splits, and not classes."""
 SPLIT_REVISION = 20
-"""Marks data that is split by its related samples or by a column, or that has a false feature."""
+"""Marks data that is split by its related samples."""
+COLUMNS_REVISION = 23
+"""Replaces that mark for data with columns, and also marks a table in which a column or a row is
+not what it seems to be."""
 SAMPLES = (
     "image", "img", "images", "x", "pixel_values", "features", "tokens", "input_ids", "data",
     "inputs",
@@ -60,12 +64,18 @@ CLIENTS = (
 """Recognized names of the client column or array, in order of preference."""
 COLUMN_SETTINGS = (
     "label", "text", "client", "group_by", "split_column", "keep_columns", "exclude_columns",
+    "order_by",
 )  # fmt: skip
 """The data settings that name columns."""
 NO_CLIENTS = "none"
 """The value of `data.client` that reads no column or folder as clients."""
 NO_GROUPS = "none"
 """The value of `data.group_by` that splits samples at random, however they are related."""
+AT_RANDOM = f"data.group_by={NO_GROUPS}"
+ROW_ORDER = "rows"
+"""The value of `data.order_by` for a series whose samples are stored in their order."""
+FOLDER, FILE = "folder", "file"
+"""The columns that give each sample from a file its folder, and its name without the extension."""
 PATH_LABEL = "label (from the file names)"
 """The name of the label column that is added to tables whose paths name their classes."""
 NOT_A_FOLDER = (
@@ -160,6 +170,8 @@ class RawSplit:
     """An Arrow table of the columns that are neither inputs, labels nor clients, or None."""
     _has_path_columns: bool = False
     """Whether `_other_columns` holds the fields of a layout with groups."""
+    _has_item_fields: bool = False
+    """Whether it holds the fields of a PyTorch dataset's items."""
     _split_column: str = ""
     """In a training split, the column by which its rows were selected."""
     _fold_numbers: np.ndarray | None = None
@@ -167,6 +179,8 @@ class RawSplit:
     _related: np.ndarray | None = None
     """N integers that are equal for samples that belong together, such as an image and its copies.
     Every split that is drawn keeps them on one side. They are compared only within this split."""
+    _sampling: Sampling | None = None
+    """How training draws the samples, if they come from a loader with a random sampler."""
 
     def __post_init__(self) -> None:
         """Check that every sample has exactly one label and one client."""
@@ -206,6 +220,15 @@ def ignored_note(kind: str, found: Iterable[str], used: Container[str] = ()) -> 
     """
     unused = [name for name in found if name not in used]
     return f"these {kind} are ignored: {join_first(unused, 8)}" if unused else ""
+
+
+def path_columns(paths: Iterable[str]) -> dict[str, list[str]]:
+    """Return the columns `FOLDER` and `FILE` of the samples with these paths."""
+    parts = [path.encode(errors="replace").decode().rpartition("/") for path in paths]
+    return {
+        FOLDER: [folder or "." for folder, _, _ in parts],
+        FILE: [name.rpartition(".")[0] or name for _, _, name in parts],
+    }
 
 
 def normalize_name(name: str) -> str:

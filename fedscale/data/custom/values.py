@@ -357,6 +357,9 @@ def _float_range(array: np.ndarray, low: float, high: float) -> PixelRange | Non
     if lacks_channels and not has_8_bit_levels:
         return None
 
+    if float_images.has_extreme_pixels(array[..., None] if lacks_channels else array):
+        return None  # The minimum and the maximum say nothing about black and white.
+
     is_rgb = array.shape[3:] == (3,)
     if low >= 0 and high <= 255 and (has_8_bit_levels or is_rgb):
         if high <= 1:
@@ -598,7 +601,7 @@ class Concatenation:
             start, stop, _ = rows.indices(len(self))
             if stop <= num_train:
                 return self.train[start:stop]
-            rows = np.arange(start, stop)
+            return self[np.arange(start, stop)]
         train_rows = rows[rows < num_train]
         test_rows = rows[rows >= num_train] - num_train
         return np.concatenate([self.train[train_rows], self.test[test_rows]])

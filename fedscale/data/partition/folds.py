@@ -1,4 +1,9 @@
-"""K-fold cross-validation: divide a training set into folds, and test on one of them."""
+"""K-fold cross-validation: divide a training set into folds, and test on one of them.
+
+The conversion of a dataset holds nothing out and records a table's missing cells, so all folds
+share one hash and one cache entry. A fold takes its test rows before imputation, validation splits
+and scaling.
+"""
 
 from __future__ import annotations
 

@@ -5,7 +5,8 @@ That is the loop of the built-in FedAvg. It draws the same mini-batches and augm
 not. `train_together` also fills in each client's `Activity`, so that the rest of the round treats
 the client as if its hook had been called.
 
-Only this loop has DP-SGD, so a run with sample-level privacy always uses it.
+Only this loop has DP-SGD, so a run with sample-level privacy always uses it. So does a method with
+a local update, such as SCAFFOLD, if the algorithm has no part in local training.
 """
 
 from __future__ import annotations
@@ -17,27 +18,28 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedscale.algorithms.runtime import declarations
-from fedscale.algorithms.runtime.effort import ALL_CONDITIONS, Effort
+from fedscale.algorithms.runtime import declarations, features
+from fedscale.algorithms.runtime.effort import ALL_CONDITIONS, LOSS, Effort
 from fedscale.algorithms.runtime.loss_hook import builtin_loss, training_loss
 from fedscale.algorithms.runtime.parties import Client
 from fedscale.algorithms.runtime.side_effects import possible_side_effect
 from fedscale.config import RunConfig
+from fedscale.core.containers.mappings import without
 from fedscale.core.machine import is_out_of_memory
 from fedscale.core.part import has_custom_hook, overrides_hook
 from fedscale.core.payload import Payload
 from fedscale.core.steps.step import Step
+from fedscale.data.sampling import epoch_lengths
 from fedscale.engine.algorithm.batched_loss import BatchedLoss, NeedsPlainLoopError
 from fedscale.engine.algorithm.runner import AlgorithmRunner
+from fedscale.engine.scheduling import ALGORITHM_GROUP_BYTES
 from fedscale.local import cohort
 from fedscale.local.epochs import epoch_size
 from fedscale.local.optimizers import SGD, Adam, AdamW, Optimizer
 from fedscale.local.poisson import uses_dp_sgd
+from fedscale.local.torch_optimizers import TorchOptimizer
 from fedscale.models.group_loss import GroupLoss
 from fedscale.regimes.timing.fleet import processed_samples, step_samples
-
-GROUP_BYTES = {"cpu": 2**22, "cuda": 2**27}
-"""The total size of the models that train together. Training holds several copies of them."""
 
 
 class _SharpnessAwareSGD(SGD):
@@ -57,13 +59,31 @@ def group_size(runner: AlgorithmRunner) -> int:
     Groups affect rounding, so their size must not depend on anything that changes during a run.
     """
     model_bytes = sum(rows[0].nbytes for rows in runner.models.initial.values())
+    if runner.local_update:
+        model_bytes += runner.local_update.state_bytes
     device_type = "cpu" if runner.context.device == "cpu" else "cuda"
-    return int(GROUP_BYTES[device_type] // model_bytes)
+    return int(ALGORITHM_GROUP_BYTES[device_type] * runner.context.memory_scale // model_bytes)
+
+
+def is_always_batched(run: RunConfig) -> bool:
+    """Return whether a run takes this loop for any model, and stores its optimizer's state."""
+    if uses_dp_sgd(run):
+        return True
+    algorithm = run.algorithm
+    assert algorithm is not None
+    if not features.has_local_update(run) or not run.backbone._has_plain_path:
+        return False
+    if overrides_hook(algorithm, "client_update") or training_loss(type(algorithm)):
+        return False
+    optimizer = run.optimizer
+    is_from_torch = isinstance(optimizer, TorchOptimizer) and not optimizer._takes_closure
+    has_one_pass = is_from_torch or type(optimizer) in (SGD, Adam, AdamW)
+    return has_one_pass and declarations.exchanges(algorithm) == 1
 
 
 def obstacle(runner: AlgorithmRunner, step: Step, has_live_nodes: bool = False) -> str:
     """Return why the clients of `step` must train one at a time, or "" if they need not."""
-    if uses_dp_sgd(runner.run):
+    if is_always_batched(runner.run):
         return ""
     if reason := configuration_obstacle(runner.run):
         return reason
@@ -128,7 +148,8 @@ def train_together(
 ) -> tuple[Payload, Payload]:
     """Train `clients` from the entries `start`; return the new entries and optimizer state.
 
-    All tensors have one row per client, and the given ones are not modified.
+    The entries are the model and any state of the method's local update. All tensors have one row
+    per client, and the given ones are not modified.
 
     Raises:
         NeedsPlainLoopError: the attempt has failed, and `clients` must be discarded.
@@ -138,7 +159,9 @@ def train_together(
     optimizer: Optimizer = run.optimizer
     if (rho := _sam_radius(run)) is not None:
         optimizer = _SharpnessAwareSGD.model_construct(**vars(optimizer), rho=rho)
-    payload = Payload(start)
+    local_update = runner.local_update
+    state = Payload(local_update.state_in(start) if local_update else {})
+    payload = Payload(without(start, *state))
     frozen_keys = runner.environment.fixed  # the parameters that `initialize` has frozen
     names = [name for name in payload.trained if models.factory.keys[name] not in frozen_keys]
     if not names:
@@ -150,9 +173,12 @@ def train_together(
         raise NeedsPlainLoopError("only client.train() takes a step limit of 0 as no limit")
     try:
         view = runner.context.view(ids, payload, step, uses_data=True)
-        if optimizer_state and uses_dp_sgd(run):
-            params = Payload({name: payload[name] for name in names})
+        params = Payload({name: payload[name] for name in names})
+        if optimizer_state and is_always_batched(run):
             optimizer_state = view._with_initial_moments(optimizer_state, params)
+        correct, aligned = None, None
+        if local_update:
+            correct, aligned = local_update.correction(view, params, state)
         fit = cohort.train(
             view.model,
             payload,
@@ -164,6 +190,8 @@ def train_together(
             clients=view.ids,
             active=np.ones(len(ids), bool),
             names=names,
+            correct=correct,
+            aligned=aligned,
             loss=GroupLoss(loss) if loss else None,
             memory=optimizer_state,
             context=view,
@@ -182,16 +210,25 @@ def train_together(
         runner.hooks.check_shared_values("client_loss")
         _check_finite(fit)
 
-    sizes = np.array([client.num_samples for client in clients])
-    sizes = epoch_size(run.local, sizes, runner.context.learner)
-    if step._position.batch:
-        samples = step_samples(run.local, step, ids, sizes)
-    else:
-        samples = processed_samples(run.local, sizes, fit.steps.numpy())
+    samples = _trained_samples(runner, step, ids, fit)
     _record_training(clients, fit, samples.tolist(), passes_per_step=1 if rho is None else 2)
     if uses_dp_sgd(run):
         _record_poisson_batches(clients, fit, expected_samples=int(samples.sum()))
-    return payload | fit.params | fit.buffers, fit.moments
+    if local_update:
+        state |= local_update.new_state(view, state, fit)
+    return payload | fit.params | fit.buffers | state, fit.moments
+
+
+def _trained_samples(
+    runner: AlgorithmRunner, step: Step, ids: np.ndarray, fit: cohort.Fit
+) -> np.ndarray:
+    """Return the total size of each client's mini-batches."""
+    local = runner.run.local
+    lengths = epoch_lengths(runner.context.client_stats)[ids]
+    sizes = epoch_size(local, lengths, runner.context.learner)
+    if step._position.batch:
+        return step_samples(local, step, ids, sizes)
+    return processed_samples(local, sizes, fit.steps.numpy())
 
 
 def _check_finite(fit: cohort.Fit) -> None:
@@ -201,7 +238,7 @@ def _check_finite(fit: cohort.Fit) -> None:
     `cross_entropy` then multiplies the gradient by the weights of classes that the batch lacks.
     """
     total = torch.stack([rows.sum() for rows in fit.params.values()]).sum()
-    if not math.isfinite(total.item() + fit.loss.sum().item()):
+    if not math.isfinite(total + fit.loss.sum()):
         raise NeedsPlainLoopError("client_loss() or its gradient is not finite")
 
 
@@ -219,15 +256,18 @@ def _record_training(
 ) -> None:
     """Leave in each client's `Activity` what `client.train` would have recorded."""
     num_weights = sum(rows[0].numel() for rows in fit.params.values())
-    results = zip(clients, fit.loss.tolist(), fit.steps.tolist(), samples, strict=True)
+    applied = set(ALL_CONDITIONS)
+    if clients[0]._environment.loss_hook:  # If the hook calls `client.loss`, that records it.
+        applied.remove(LOSS)
+    results = zip(clients, fit.loss, fit.steps.tolist(), samples, strict=True)
     for client, loss, steps, num_samples in results:
         activity = client._activity
-        activity.losses.append(loss)
+        activity.losses.append(activity.as_number(loss))
         activity.samples = num_samples
         activity.steps = activity.train_steps = activity.batches = steps
         activity.meter.passes = passes_per_step * steps
         activity.used_loss_hook = True
-        effort = Effort(passes_per_step * num_samples, num_weights, applied=set(ALL_CONDITIONS))
+        effort = Effort(passes_per_step * num_samples, num_weights, applied=applied)
         activity.effort.add(effort)
 
 

@@ -32,6 +32,7 @@ class ClientCall:
         trains: whether the client participates in a step with training, and has samples.
         stored_weights: its stored model as a state dict, if it trains.
         custom_message: the encoded result of a custom `broadcast`, if there is one.
+        has_moved: True if its sent parameters are already known to differ from their start.
     """
 
     id: int
@@ -42,6 +43,7 @@ class ClientCall:
     trains: bool = False
     stored_weights: dict[str, Tensor] = field(default_factory=dict)
     custom_message: np.ndarray | None = None
+    has_moved: bool = False
 
     @property
     def join_key(self) -> object:

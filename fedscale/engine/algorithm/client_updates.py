@@ -16,16 +16,18 @@ results, counts their traffic, and passes the entries to the aggregation.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from functools import cached_property
-from itertools import groupby
+from functools import cached_property, partial
+from itertools import groupby, zip_longest
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from fedscale.algorithms.runtime.activity import fetch_numbers
+from fedscale.algorithms.runtime.corrected_steps import CorrectedSteps
 from fedscale.algorithms.runtime.entries import (
     CLIENT,
     LOGS,
@@ -37,7 +39,7 @@ from fedscale.algorithms.runtime.entries import (
 )
 from fedscale.algorithms.runtime.outcomes import untrained_module_warnings
 from fedscale.algorithms.runtime.parties import Client
-from fedscale.algorithms.runtime.values import EMPTY
+from fedscale.algorithms.runtime.values import EMPTY, Packed
 from fedscale.core.part import overrides_hook
 from fedscale.core.payload import Payload
 from fedscale.core.steps.step import Step
@@ -51,11 +53,13 @@ from fedscale.engine.algorithm.server_hooks import finish_server_hook
 from fedscale.engine.algorithm.training_checks import (
     check_deadline,
     check_training_is_used,
+    has_moved,
     warn_if_model_was_missed,
 )
 from fedscale.engine.algorithm.updates import check_update
 from fedscale.engine.blocks import Entries
 from fedscale.engine.client_axis import client_row
+from fedscale.engine.device_store import DeviceStore
 from fedscale.engine.errors import WORKER_ERRORS, ClientFailedError, failing_on_exit, failure_text
 from fedscale.engine.evaluation.deployment import model_entries
 from fedscale.engine.rounds.local_result import LocalResult
@@ -68,7 +72,7 @@ from fedscale.store.checkpoints.state import Block
 MAX_ENCODED_BYTES = 2**24
 """A chunk ends early once its clients' new state and updates have this size."""
 _PRIVATE_MOMENTS = f"{MOMENTS}.0"
-"""The prefix of the entries in which DP-SGD keeps the optimizer's state, as `Clients.fit` does."""
+"""The prefix of the optimizer's state in a run that is always batched, as in `Clients.fit`."""
 
 
 class ClientUpdates:
@@ -86,6 +90,7 @@ class ClientUpdates:
         report: StageReport,
         ids: np.ndarray,
         block: Block,
+        store: DeviceStore | None = None,
     ) -> None:
         """Prepare the calls of the clients `ids`, whose stored state is `block`.
 
@@ -95,6 +100,7 @@ class ClientUpdates:
             inbox: the messages that a central server's custom `broadcast` has created, if any.
             step: the plan that says which clients train.
             report: collects the logs and costs of the calls.
+            store: may keep the clients' nested values on the GPU, instead of their encoding.
         """
         self.runner = runner
         self.run = runner.run
@@ -110,6 +116,9 @@ class ClientUpdates:
         self.block = block
         self.new_models: dict[str, Tensor] = {}
         """The model tensors of the updates, with one row for each client of the chunk."""
+        self.store = store
+        self._unchecked: list[tuple[ClientCall, Client, Callable[[], None]]] = []
+        """The calls that wait for numbers from the GPU, each with its last steps."""
 
     def results(self) -> list[tuple[slice, LocalResult]]:
         """Process the clients in order; return a (slice of the chunk, joined result) per group.
@@ -123,6 +132,7 @@ class ClientUpdates:
                 calls = self._plain_calls()
             else:
                 calls = self._batched_calls()
+            self._check_calls()
         if self.runner.has_transforms:  # Each update is transformed relative to its own start.
             return [self._joined([call]) for call in calls]
         # A group consists of consecutive clients whose results can be joined.
@@ -214,9 +224,26 @@ class ClientUpdates:
             raise RuntimeError("client_update() would train without DP-SGD; report this as a bug")
         with self._naming_clients([call.id]):
             client, message, received_weights = self._arguments(call)
+            corrected = self._correct_steps(call, client)
             update = self._call_hook(call, client, message)
+            if corrected:
+                exchanges = self.step._position.exchanges
+                if conflict := corrected.conflict(client._activity, update, exchanges):
+                    raise self.hooks.conflict("client_update", conflict)
+                call.result.changed |= blocks.arrays(corrected.new_state())
+                del vars(client)["_corrected_steps"]  # It holds copies of the model.
             check_deadline(self.runner, client)
             self._finish(call, client, update, received_weights)
+
+    def _correct_steps(self, call: ClientCall, client: Client) -> CorrectedSteps | None:
+        """Make `client.train` apply the method's local update, if it has one."""
+        local_update = self.runner.local_update
+        if local_update is None:
+            return None
+        state = blocks.views(local_update.state_in(call.block), self.runner.context.device)
+        corrected = CorrectedSteps(local_update, client._own_view, state, self.models.factory)
+        vars(client)["_corrected_steps"] = corrected
+        return corrected
 
     def _train_together(self, calls: list[ClientCall]) -> bool:
         """Train on the batched loop and finish the `calls`, or return False and change nothing."""
@@ -228,18 +255,25 @@ class ClientUpdates:
                 client, _, received_weights = self._arguments(call)
                 clients.append(client)
                 received.append(received_weights)
-            start = self._stacked_starts(calls, received)
-            is_private = uses_dp_sgd(self.run)
-            carried = self._carried_moments(calls) if is_private else None
+            state = self._local_update_state(calls)
+            start = self._stacked_starts(calls, received) | state
+            is_always_batched = batched_training.is_always_batched(self.run)
+            carried = self._carried_moments(calls) if is_always_batched else None
+            keeps_moments = is_always_batched and (self.step.remember or self.run.optimizer.carry)
             try:
                 trained, moments = batched_training.train_together(
                     runner, self.step, clients, start, carried
                 )
             except NeedsPlainLoopError as reason:
-                if is_private:
+                if uses_dp_sgd(self.run):
                     raise RuntimeError(f"DP-SGD cannot train, because {reason}") from reason
+                if keeps_moments:  # The plain loop stores them in another form.
+                    raise RuntimeError(f"the clients cannot train, because {reason}") from reason
                 return False
-        if is_private and (self.step.remember or self.run.optimizer.carry):
+        new_state = blocks.arrays({name: trained[name] for name in state})
+        for row, call in enumerate(calls):
+            call.result.changed |= client_row(new_state, row)
+        if keeps_moments:
             for row, call in enumerate(calls):
                 call.result.changed |= moments.at(slice(row, row + 1)).under(_PRIVATE_MOMENTS)
         for row, (call, client, before) in enumerate(zip(calls, clients, received, strict=True)):
@@ -250,8 +284,17 @@ class ClientUpdates:
                 self._finish(call, client, {"model": self.models.with_frozen(weights)}, before)
         return True
 
+    def _local_update_state(self, calls: list[ClientCall]) -> Payload:
+        """Return the state of the method's local update, with one row per call."""
+        local_update = self.runner.local_update
+        stored = local_update.state_in(self.block) if local_update else {}
+        state = blocks.views(stored, self.runner.context.device, len(self.ids))
+        if len(calls) == len(self.ids):
+            return state
+        return state.at(torch.tensor([call.place for call in calls]))
+
     def _carried_moments(self, calls: list[ClientCall]) -> Payload | None:
-        """Return the optimizer state that DP-SGD has stored, with one row per call, if any."""
+        """Return the optimizer state that the batched loop has stored, with one row per call."""
         stored = {
             name: rows for name, rows in self.block.items() if name.startswith(_PRIVATE_MOMENTS)
         }
@@ -302,13 +345,30 @@ class ClientUpdates:
         runner.context.warnings.update(untrained_module_warnings(client, call.custom_message))
         call.custom_message = None  # The chunk must not keep every message alive.
 
-        # 3. Store what stays on the client, and its loss and costs.
+        # 3. Store what stays on the client.
         self._store_state(call, client, received_weights)
-        self._store_measurements(call, client)
-
-        # 4. Check that the training takes effect.
-        check_training_is_used(runner, call, client, update, received_weights, sent_weights)
         self._record_sent_tensors(call)
+
+        # 4. Store its loss and costs, and check that the training takes effect. On a GPU, this
+        # happens after the last client, so that the host waits only once.
+        check = partial(
+            check_training_is_used, runner, call, client, update, received_weights, sent_weights
+        )
+        self._unchecked.append((call, client, check))
+        if runner.context.device == "cpu":
+            self._check_calls()
+
+    def _check_calls(self) -> None:
+        """Read the finished calls' numbers from the GPU, store them, and check the training."""
+        is_on_gpu = self.runner.context.device != "cpu"
+        moved = [has_moved(call) for call, _, _ in self._unchecked if is_on_gpu]
+        flags = fetch_numbers([client._activity for _, client, _ in self._unchecked], moved)
+        for (call, client, check), flag in zip_longest(self._unchecked, flags):
+            call.has_moved = bool(flag)
+            with self._naming_clients([call.id]):
+                self._store_measurements(call, client)
+                check()
+        self._unchecked = []
 
     @cached_property
     def _stored_models(self) -> Block:
@@ -333,6 +393,8 @@ class ClientUpdates:
             message, size_bytes = self.inbox.messages[call.id]
         else:
             message, size_bytes = self._call_broadcast(call)
+        if self.runner.local_update:  # SCAFFOLD's global variate accompanies any message.
+            size_bytes += self.runner.local_update.sent_bytes
         call.result.download = np.array([float(size_bytes)])
         return message
 
@@ -377,7 +439,7 @@ class ClientUpdates:
         client._activity.checks_mistakes = outcomes.claim_mistake_checks(self.step.round)
         _ = client._stored_samples  # This keeps preprocessing out of the counted operations.
         with self.runner.counting_operations(client):
-            return self.hooks.call("client_update", client, call.id, message)
+            return self.hooks.call("client_update", client, call.id, message, waits=False)
 
     def _store_update(
         self, call: ClientCall, client: Client, update: Mapping[Any, Any]
@@ -434,7 +496,11 @@ class ClientUpdates:
     ) -> None:
         """Store what a client keeps for later rounds, or for the round's other exchanges."""
         changed = call.result.changed
-        changed |= self.codec.encode_changed_state("client_update", client, CLIENT)
+        held = None
+        # `client.state` is a cached property, so it appears in `vars` once the hook has used it.
+        if self.runner.context.device != "cpu" and "state" in vars(client):
+            held = self._hold(CLIENT, call, self.codec.pack_state("client_update", client))
+        changed |= held or self.codec.encode_changed_state("client_update", client, CLIENT)
 
         # A custom `broadcast` may send no model in the next exchange, so the client keeps its
         # current one in the entry WEIGHTS until then.
@@ -449,7 +515,14 @@ class ClientUpdates:
         if continues_optimizers:
             states = self._optimizer_states_to_store(client)
             if states is not None:
-                changed[OPTIMIZERS], _ = self.codec.encode("client_update", states, "optimizer")
+                packed = self.codec.pack("client_update", states, "optimizer")
+                held = self._hold(OPTIMIZERS, call, packed)
+                changed |= held or {OPTIMIZERS: self.codec.encode_packed("client_update", packed)}
+
+    def _hold(self, name: str, call: ClientCall, value: Packed) -> Block:
+        """Return the entry that refers to a value if the GPU can keep it, and otherwise {}."""
+        reference = self.store.hold(name, call.id, value) if self.store else None
+        return {} if reference is None else {name: reference}
 
     def _encoded_model(self, client: Client, received_weights: Mapping[str, Tensor]) -> np.ndarray:
         """Return the client's current state dict as a row of bytes."""
@@ -513,7 +586,7 @@ class ClientUpdates:
         else:
             work_samples = activity.samples
         # `step_samples` returns the samples of an ordinary update, for each of the given clients.
-        sizes = np.array([client.num_samples])
+        sizes = np.array([client._epoch_length])
         ordinary_samples = step_samples(self.run.local, self.step, [client.id], sizes)[0]
         return float(work_samples / ordinary_samples)
 

@@ -38,7 +38,7 @@ from fedscale.engine.algorithm.server_hooks import finish_server_hook
 from fedscale.engine.algorithm.update_decoder import UpdateDecoder
 from fedscale.engine.blocks import Entries
 from fedscale.engine.client_axis import client_row
-from fedscale.engine.rounds.aggregation import Combine
+from fedscale.engine.rounds.aggregation import Combine, weighted_mean
 from fedscale.engine.rows import StageReport
 from fedscale.local.clients import Near
 from fedscale.updates.transform import transforms
@@ -84,7 +84,24 @@ def aggregate_updates(
     # that the hook will see, as compressed gossip does.
     for transform in transforms(runner.run):
         transform._before_custom_merge(neighbourhood)
-    return _CustomAggregation(runner, report, neighbourhood, extras, combine).result()
+    state = _average_local_update_state(runner, neighbourhood)
+    return _CustomAggregation(runner, report, neighbourhood, extras, combine).result() | state
+
+
+def _average_local_update_state(runner: AlgorithmRunner, neighbourhood: Near) -> Payload:
+    """Remove what the method's local update has sent from the neighbourhood, and average it.
+
+    SCAFFOLD's global variate is the mean of all clients' variates only with the protocol's own
+    weights, so it does not depend on what the hook does with the updates.
+    """
+    step = neighbourhood.step
+    means = Payload()
+    for name in runner.local_update.sent_names if runner.local_update else ():
+        values = neighbourhood.received.pop(name)
+        means[name] = weighted_mean(name, step, neighbourhood.weights, values)
+        if step.order == "combine":  # The clients have sent their state from before training.
+            means[name] = means[name] + (neighbourhood.payload[name] - neighbourhood.before[name])
+    return means
 
 
 class _CustomAggregation:

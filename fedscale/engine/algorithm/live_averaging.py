@@ -15,6 +15,7 @@ from fedscale.core.steps.step import Step
 from fedscale.engine.algorithm.live_nodes import LiveNodes
 from fedscale.engine.algorithm.node import Message, Node
 from fedscale.engine.rounds.exchange import MAX_ROW_SENDERS
+from fedscale.models.tf32 import tf32_scope
 
 Senders = list[tuple[int, float]]
 """The sorted IDs and the mixing weights of the nodes from which one node receives."""
@@ -43,7 +44,8 @@ def average_messages(
         ids = np.array(sorted(messages))
         matrix = torch.from_numpy(step.mixing.submatrix(live.store.clients, ids))
         models = torch.stack([messages[sender].model.vector for sender in ids.tolist()])
-        torch.mm(matrix.to(models, non_blocking=True), models, out=live.weights)
+        with tf32_scope(enabled=False):  # TF32 would round the models to three digits.
+            torch.mm(matrix.to(models, non_blocking=True), models, out=live.weights)
     else:
         for receiver, senders in senders_of.items():
             terms = [(messages[sender].model, weight) for sender, weight in senders]

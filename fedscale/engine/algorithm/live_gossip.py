@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from fedscale.algorithms.runtime.features import has_local_update
 from fedscale.config import RunConfig
 from fedscale.core.part import has_custom_hook, overrides_hook
 from fedscale.core.steps.step import Step
@@ -118,6 +119,8 @@ def is_plain_gossip(run: RunConfig) -> bool:
     if type(run.merge) is not Mean:  # `run.merge` is the aggregation rule.
         return False
     if transforms(run):  # A privacy, compression or attack component changes the messages.
+        return False
+    if has_local_update(run):  # Only the stored nodes have a correction, such as SCAFFOLD's.
         return False
     if run.server:  # The run has a server optimizer.
         return False

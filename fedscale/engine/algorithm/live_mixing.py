@@ -25,7 +25,6 @@ from fedscale.algorithms.runtime import advice
 from fedscale.algorithms.runtime.activity import fetch_numbers
 from fedscale.algorithms.runtime.addressing import RECEIVERS, delivered
 from fedscale.algorithms.runtime.entries import NODE_OPTIMIZERS
-from fedscale.algorithms.runtime.hook_errors import not_finite_error
 from fedscale.algorithms.runtime.parties import Server, Update
 from fedscale.algorithms.runtime.values import pack
 from fedscale.core.steps.mixing import Mixing
@@ -110,10 +109,11 @@ class LiveMixing:
         fetch_numbers([server._activity for server, _, _ in calls])
         for server, node_id, has_state in calls:
             record_server_hook(self.runner, server, node_id, self.report, has_state)
-        # A finite sum shows quickly that all weights are finite. Any other sum may be an overflow,
-        # so the weights are then tested one by one.
-        if not math.isfinite(live.weights.sum()) and not live.weights.isfinite().all():
-            raise not_finite_error(self.runner.algorithm, "aggregate", self.step.round)
+        total = live.weights.sum()
+        if total.is_cuda and not self.step._position.is_last:
+            live.unchecked_total = total  # The next exchange reads it together with its losses.
+        else:
+            live.check_aggregated(float(total), self.step.round)
 
     def _copy_updates(self, node: Node) -> list[Update]:
         """Return new copies of the updates that reach a node.

@@ -20,6 +20,7 @@ During a round they are "live". `LiveNodes` holds them, and the engine uses it i
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
 from functools import partial
@@ -36,6 +37,7 @@ from fedscale.algorithms.runtime.entries import (
     OPTIMIZERS,
     SERVER,
 )
+from fedscale.algorithms.runtime.hook_errors import not_finite_error
 from fedscale.algorithms.runtime.parties import Client, Party, Server
 from fedscale.algorithms.runtime.reuse import ReusedModule
 from fedscale.algorithms.runtime.values import EMPTY, KeptValue, encode_packed, is_empty, pack
@@ -45,8 +47,9 @@ from fedscale.engine.algorithm.live_batching import NodeGroup
 from fedscale.engine.algorithm.node import FlatLayout, FlatModel, Message, Node
 from fedscale.engine.algorithm.runner import AlgorithmRunner
 from fedscale.engine.algorithm.server_hooks import record_server_hook
+from fedscale.engine.device_store import DeviceStore
 from fedscale.engine.rows import StageReport
-from fedscale.store.checkpoints.state import Block, ClientStore, as_rows
+from fedscale.store.checkpoints.state import Block, as_rows
 
 MEMORY_BUDGET = 2**31
 """The bytes that a worker's live nodes may take; on a GPU, this scales with its memory."""
@@ -92,13 +95,15 @@ class LiveNodes:
     weights: torch.Tensor
     outbox: torch.Tensor
 
-    def __init__(self, runner: AlgorithmRunner, store: ClientStore, max_value_bytes: int) -> None:
+    def __init__(self, runner: AlgorithmRunner, store: DeviceStore, max_value_bytes: int) -> None:
         self.runner = runner
         self.store = store
         self.max_value_bytes = max_value_bytes
         self.layout = FlatLayout(runner.models)
         self.nodes: dict[int, Node] = {}
         self.groups: list[NodeGroup] | None = None  # The round's first exchange forms them.
+        self.unchecked_total: torch.Tensor | None = None
+        """The sum of the weights that `aggregate` has left on a GPU, until the host reads it."""
         self._session = ExitStack()  # `load` may open a context in it, which `release` closes.
         self._seeds: dict[tuple[str, int], list[int]] = {}  # the cache of the method `seeds`
         self._scratch: list[FlatModel] = []  # the buffers of the method `scratch`
@@ -112,7 +117,7 @@ class LiveNodes:
         }
 
     @classmethod
-    def if_possible(cls, runner: AlgorithmRunner, store: ClientStore) -> LiveNodes | None:
+    def if_possible(cls, runner: AlgorithmRunner, store: DeviceStore) -> LiveNodes | None:
         """Return a worker's nodes, or None if their model is too large or is not sent as it is."""
         context = runner.context
         initial = runner.models.initial  # These are a client's initial tensors, as arrays by name.
@@ -143,7 +148,7 @@ class LiveNodes:
         if has_all_nodes:
             self._session.enter_context(self.runner.hooks.session())
         # The block maps the name of each stored entry to an array with one row per node.
-        block = self.store.read(ids, copy=False)
+        block = self.store.load(ids, copy=False)
         self.weights = self.layout.matrix(block, len(ids))
         self.outbox = torch.zeros_like(self.weights)  # An idle node's row must be finite too.
         for place, node_id in enumerate(ids.tolist()):
@@ -188,7 +193,7 @@ class LiveNodes:
     def save(self) -> None:
         """Write all that the round has changed to the store."""
         # `layout.entries` splits the matrix into the model's named tensors, with one row per node.
-        block = blocks.arrays(self.layout.entries(self.weights.cpu()))
+        block = blocks.storable(self.layout.entries(self.weights))
         masks = []
         for node in self.nodes.values():
             sent_names = set(node.message.sent_names)
@@ -221,8 +226,11 @@ class LiveNodes:
             if node.logs:
                 # The other arguments are the value's name in errors, and its frozen weights (none).
                 packed[LOGS, node.id] = pack(node.logs, "the log", {})
-        # One call encodes all of these values, which needs only few transfers from a GPU.
-        rows = dict(zip(packed, encode_packed(list(packed.values())), strict=True))
+        # One call encodes all values that cannot stay on a GPU, which needs only few transfers.
+        held = {key: self.store.hold(*key, value) for key, value in packed.items()}
+        rows = {key: reference for key, reference in held.items() if reference is not None}
+        unheld = {key: value for key, value in packed.items() if key not in rows}
+        rows |= zip(unheld, encode_packed(list(unheld.values())), strict=True)
 
         # If the new value was larger than `max_value_bytes`, the `KeptValue` has already encoded it
         # as its `row`, and has set `has_new_row`. All remaining values are unchanged.
@@ -237,9 +245,16 @@ class LiveNodes:
         self._session.close()
         self.nodes = {}
         self.groups = None
+        self.unchecked_total = None
         self._seeds = {}
         self._scratch = []
         self.weights = self.outbox = torch.empty(0)
+
+    def check_aggregated(self, total: float, round: int) -> None:
+        """Raise an error unless the weights, whose sum is `total`, are finite after `aggregate`."""
+        # A sum that is not finite may be an overflow, so the weights are then tested one by one.
+        if not math.isfinite(total) and not self.weights.isfinite().all():
+            raise not_finite_error(self.runner.algorithm, "aggregate", round)
 
     def seeds(self, hook: str, step: Step) -> list[int]:
         """Return the seed of each node's call of a hook in this exchange."""

@@ -312,7 +312,15 @@ class LiveTraining:
         """Report the losses, logs and effort of all nodes, and check that they are finite."""
         report = self.report
         # This copies the losses and logged values of all calls from the GPU in one transfer.
-        fetch_numbers([client._activity for client in self.clients.values()])
+        live = self.live
+        totals = [live.outbox.sum()]
+        if live.unchecked_total is not None:
+            totals.append(live.unchecked_total)
+            live.unchecked_total = None
+        activities = [client._activity for client in self.clients.values()]
+        sent_total, *aggregated_totals = fetch_numbers(activities, totals)
+        for total in aggregated_totals:
+            live.check_aggregated(total, self.step.round)
         losses = np.full(len(ids), np.nan, np.float32)
         is_idle = np.ones(len(ids), bool)
         for node_id, client in self.clients.items():
@@ -337,7 +345,9 @@ class LiveTraining:
 
         # `check_finite` raises an error if a node has diverged. It checks the losses of the nodes
         # that are not idle, and the matrix `outbox`, whose rows `_write_message` has filled.
-        check_finite(self.runner.run, self.step, ids, losses, is_idle, {"models": self.live.outbox})
+        check_finite(
+            self.runner.run, self.step, ids, losses, is_idle, {"models": live.outbox}, sent_total
+        )
         for client, has_model, is_unchanged in self.calls_to_warn_about:
             warnings = advice.update_warnings(client, has_model, is_unchanged)
             self.runner.context.warnings.update(warnings)

@@ -12,7 +12,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 
-import numpy as np
 import torch
 from torch import Tensor
 
@@ -20,6 +19,7 @@ from fedscale.algorithms.runtime.models import Models
 from fedscale.algorithms.runtime.reuse import ReusedModule
 from fedscale.algorithms.runtime.values import KeptValue, Packed
 from fedscale.core.torch_internals import copy_all
+from fedscale.engine import blocks
 from fedscale.engine.rounds.traffic import Traffic
 from fedscale.store.checkpoints.state import Block
 
@@ -63,10 +63,11 @@ class FlatLayout:
 
     def matrix(self, block: Block, count: int) -> Tensor:
         """Return the stored models of `count` nodes as the rows of a new matrix on the device."""
-        matrix = torch.from_numpy(np.empty((count, sum(self.sizes)), np.float32))
-        for name, columns in self.entries(matrix).items():
-            columns.numpy()[:] = block[name]  # Writing to these views fills `matrix`.
-        return matrix.to(self.models.device, non_blocking=True)
+        device = self.models.device
+        matrix = torch.empty(count, sum(self.sizes), device=device)
+        stored = blocks.views({name: block[name] for name in self.names}, str(device), count)
+        copy_all([*self.entries(matrix).values()], [*stored.values()])
+        return matrix
 
 
 class FlatModel:

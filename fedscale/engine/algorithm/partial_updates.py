@@ -71,7 +71,9 @@ def _keep_tensors_that_nobody_sent(
     after_training = neighbourhood.payload
     for name, has_received in zip(runner.models.names, is_received.T, strict=True):
         if name in merged and not has_received.all():
-            takes_mean = per_row(has_received, merged[name])
+            takes_mean = per_row(has_received, merged[name]).to(
+                merged[name].device, non_blocking=True
+            )
             merged[name] = torch.where(takes_mean, merged[name], after_training[name])
 
 

@@ -25,7 +25,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
-from fedscale.algorithms.runtime import conflicts, declarations
+from fedscale.algorithms.runtime import conflicts, declarations, features
 from fedscale.algorithms.runtime.activity import Activity
 from fedscale.algorithms.runtime.codec import Codec
 from fedscale.algorithms.runtime.effort import Effort
@@ -33,6 +33,7 @@ from fedscale.algorithms.runtime.entries import CLIENT, FIXED, OPTIMIZERS, SERVE
 from fedscale.algorithms.runtime.environment import Environment
 from fedscale.algorithms.runtime.hooks import HookCaller
 from fedscale.algorithms.runtime.loader import samples_of
+from fedscale.algorithms.runtime.local_update import LocalUpdate
 from fedscale.algorithms.runtime.models import Models
 from fedscale.algorithms.runtime.outcomes import OutcomeChecker
 from fedscale.algorithms.runtime.parties import Client, Party, Server
@@ -41,6 +42,7 @@ from fedscale.config import RunConfig
 from fedscale.core.columns import RATE
 from fedscale.core.part import overrides_hook
 from fedscale.core.steps.step import Step
+from fedscale.engine import blocks
 from fedscale.engine.algorithm.unreached import UnreachedTransforms
 from fedscale.engine.context import NO_STEP, RunContext
 from fedscale.engine.errors import error_context
@@ -112,8 +114,13 @@ class AlgorithmRunner:
         # reveal its data.
         self.protects_whole_message = run.privacy is not None
         # This lists the run's aggregation rule, unless it is the weighted mean, and any server
-        # optimizer. A custom `aggregate` must call `super().aggregate()` if the list is not empty.
+        # step. A custom `aggregate` must call `super().aggregate()` if the list is not empty.
         self.components_needing_super = conflicts.default_aggregation(run)
+        # This is the method's gradient correction with its state, such as SCAFFOLD's.
+        self.local_update: LocalUpdate | None = None
+        if features.has_local_update(run):
+            first_client = self.context.view(np.arange(1), blocks.views(self.models.initial))
+            self.local_update = LocalUpdate(run.local, first_client)
 
     def _prepare_updates(self) -> None:
         """Set the attributes with which the results of `client_update` are stored and checked."""

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from fedscale.algorithms.runtime import advice
@@ -33,7 +34,7 @@ def check_deadline(runner: AlgorithmRunner, client: Client) -> None:
     if not max_steps:
         return
     local = runner.run.local
-    sizes = np.array([client.num_samples])
+    sizes = np.array([client._epoch_length])
     max_samples = processed_samples(local, sizes, max_steps)[0]
     is_late = max_samples < processed_samples(local, sizes, None)[0]
     activity = client._activity
@@ -99,7 +100,7 @@ def _check_change(
     `keeps_values` is whether the client has stored or sent arrays besides its model.
     """
     parameters = blocks.trained(call.sent_tensors)  # the sent parameters, without the buffers
-    has_same_parameters = _equals_start(parameters, call.result.start)
+    has_same_parameters = not call.has_moved and _equals_start(parameters, call.result.start)
     # Unchanged parameters are no mistake if the gradient step is deferred to a later hook.
     # `defers_step` assumes so if the client keeps other arrays, which may be a gradient, or if
     # it has run no backward pass and a custom `aggregate` may train instead.
@@ -129,6 +130,14 @@ def values_besides_model(client: Client, update: Mapping[Any, Any], has_state: b
     """
     other_items = [value for key, value in update.items() if key != "model"]
     return [other_items, client.state if has_state else None]
+
+
+def has_moved(call: ClientCall) -> Tensor:
+    """Return whether a client's first sent parameter has changed, without waiting for a GPU."""
+    for name, row in blocks.trained(call.sent_tensors).items():
+        start = call.result.start[name][0]
+        return row.ne(start).any() if row.shape == start.shape else torch.ones(())
+    return torch.zeros(())
 
 
 def _equals_start(tensors: Mapping[str, Tensor], start: Entries) -> bool:

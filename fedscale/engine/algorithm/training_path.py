@@ -24,6 +24,8 @@ def describe_training_path(run: RunConfig, problem: Problem) -> str:
     """Return how the clients of a run with an `Algorithm` train, as a phrase."""
     if uses_dp_sgd(run):
         return "batched (clients train together with DP-SGD)"
+    if batched_training.is_always_batched(run):
+        return f"batched (clients train as with {run.local.as_setting} alone)"
     reason = batched_training.configuration_obstacle(run) or _obstacle_in_trial(run, problem)
     return f"one client at a time ({reason})" if reason else "batched (clients train together)"
 
@@ -51,9 +53,12 @@ def _obstacle_in_trial(run: RunConfig, problem: Problem) -> str:
     initial = runner.models.initial
     weights = runner.models.state_dict(initial)
     client, _, _ = runner.client(step, client_id, "client_update", {CLIENT: EMPTY}, weights, None)
+    start = blocks.views(initial)
+    if runner.local_update:
+        start |= run.local.initial(worker.context.view(ids, start))
     try:
         with runner.hooks.session():
-            batched_training.train_together(runner, step, [client], blocks.views(initial))
+            batched_training.train_together(runner, step, [client], start)
     except NeedsPlainLoopError as error:
         return str(error)
     return ""

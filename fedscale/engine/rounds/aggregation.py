@@ -6,7 +6,7 @@ after local training. A server counts as a single receiver.
 The work has three levels:
 
 - `aggregate` decides whether the receivers are processed together or one by one.
-- `_aggregate_together` converts the stored NumPy arrays to tensors, and the result back to arrays.
+- `_aggregate_together` converts the stored entries to tensors on the device that aggregates.
 - `_combine` computes the new models. It calls the hooks of the run's components, such as the
   `merge` method of the aggregation rule, and averages the tensors that no hook has handled.
 """
@@ -14,6 +14,8 @@ The work has three levels:
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import nullcontext
+from functools import cache, partial
 
 import numpy as np
 import torch
@@ -23,6 +25,7 @@ from fedscale.core.part import overrides_hook
 from fedscale.core.payload import BUFFERS, Payload
 from fedscale.core.steps.step import Step
 from fedscale.engine import blocks
+from fedscale.engine.blocks import Entries
 from fedscale.engine.context import RunContext
 from fedscale.engine.hooks import calls
 from fedscale.engine.hooks.calls import call_hook
@@ -36,6 +39,7 @@ from fedscale.engine.rounds.exchange import (
 from fedscale.engine.rows import StageReport
 from fedscale.local.clients import Near
 from fedscale.merge.mean import Mean
+from fedscale.models.tf32 import tf32_scope
 from fedscale.store.checkpoints.state import Block, broadcast
 from fedscale.updates.transform import transforms
 
@@ -60,12 +64,12 @@ def aggregate(
     exchange: Exchange,
     report: StageReport,
     wrapper: Wrapper | None = None,
-) -> Block:
+) -> Entries:
     """Aggregate the received models into a new model for each receiving client or the server.
 
     Returns:
-        The receivers' new parameters and state as a `Block`, which is a dict of named NumPy arrays
-        with one row per receiver. Logged values are added to `report`.
+        The receivers' new parameters and state with one row per receiver, as NumPy arrays or as
+        tensors on the GPU. Logged values are added to `report`.
     """
     run = context.run
     num_receivers = len(exchange.receivers)
@@ -86,10 +90,11 @@ def aggregate(
     # In the remaining runs, each receiver gets an exchange of its own with its neighbours'
     # messages. If a component must see all clients at once (`context.dense`), that exchange has the
     # messages of all senders.
+    exchange = exchange.in_main_memory()
     results = []
     for position in range(num_receivers):
         single = exchange.single(step, position, all_senders=context.dense)
-        results.append(_aggregate_together(context, step, single, report, wrapper))
+        results.append(blocks.arrays(_aggregate_together(context, step, single, report, wrapper)))
     return _stack_results(results, exchange.after)
 
 
@@ -124,29 +129,23 @@ def _stack_results(results: list[Block], previous: Block) -> Block:
 
 
 def _aggregation_device(context: RunContext, exchange: Exchange) -> str:
-    """Return the device on which an exchange is aggregated.
-
-    The result has to return to main memory, so a GPU is worthwhile only if the aggregation does
-    more than compute a weighted mean.
-    """
+    """Return the device on which an exchange is aggregated: the GPU, if all components allow it."""
+    if context.device == "cpu":
+        return "cpu"
     run = context.run
     # Four kinds of component may do more than average: the aggregation rule, the local update rule
     # in its `receive` hook, the server optimizer (`run.server`) and the transforms.
     rule = run.merge if overrides_hook(run.merge, "merge") else None
     local_update = run.local if run.local and overrides_hook(run.local, "receive") else None
-    acting_components = [
-        part for part in (rule, local_update, run.server, *transforms(run)) if part
-    ]
+    # An algorithm acts only through its own `aggregate`, whose updates are decoded on the host.
+    algorithm = (
+        run.algorithm if run.algorithm and overrides_hook(run.algorithm, "aggregate") else None
+    )
+    acting_components = [rule, local_update, run.server, *transforms(run), algorithm]
     # A server's exchange has a dict `means` with the tensors that the workers have averaged in
     # advance. In gossip, that attribute is None.
-    on_server = exchange.means is not None
-    # On a server, any acting component justifies a GPU. In gossip, only an aggregation rule does.
-    may_use_gpu = rule or (on_server and acting_components)
-    if not may_use_gpu:
-        return "cpu"
     input_bytes = sum(value.nbytes for value in (exchange.means or exchange.received).values())
-    # `device_for` chooses the GPU if all of these components support it and the inputs fit.
-    return context.device_for([*acting_components, run.algorithm], input_bytes)
+    return context.device_for(acting_components, input_bytes)
 
 
 def _neighbourhood_of(context: RunContext, step: Step, exchange: Exchange, device: str) -> Near:
@@ -195,7 +194,7 @@ def _aggregate_together(
     exchange: Exchange,
     report: StageReport,
     wrapper: Wrapper | None,
-) -> Block:
+) -> Entries:
     """Aggregate for all receivers of an exchange in one call of each hook."""
     device = _aggregation_device(context, exchange)
     neighbourhood = _neighbourhood_of(context, step, exchange, device)
@@ -211,9 +210,14 @@ def _aggregate_together(
     transform_state = Payload()
     # Receivers apply the transforms in the reverse of the senders' order. Each transform may
     # replace `neighbourhood.received`, and returns new state for the receivers.
-    for transform in reversed(transforms(context.run)):
-        transform_state |= transform._before_merge(neighbourhood, calls)
-    models = wrapper(neighbourhood, means, _combine) if wrapper else _combine(neighbourhood, means)
+    # TF32 would round the models that a matrix product mixes to three digits.
+    with nullcontext() if device == "cpu" else tf32_scope(enabled=False):
+        for transform in reversed(transforms(context.run)):
+            transform_state |= transform._before_merge(neighbourhood, calls)
+        if wrapper:
+            models = wrapper(neighbourhood, means, _combine)
+        else:
+            models = _combine(neighbourhood, means)
     merged = models | transform_state
     report.notes.append(neighbourhood.notes)  # the values that the hooks have logged
     # `asked` names the extra numbers that the hooks have read from the senders, such as their loss.
@@ -221,12 +225,12 @@ def _aggregate_together(
     report.extra_scalars = len(neighbourhood.asked)
 
     if neighbourhood.on_server or not has_custom_hooks(context):
-        return blocks.arrays(merged)
+        return blocks.storable(merged)
     # In gossip, the edits that a custom hook has made in place become a part of the result. The
     # hook worked on copies, so `exchange.after` still has the unedited values. `blocks.modified`
     # returns the tensors that differ from those.
     not_returned = without(editable, *merged)
-    return blocks.modified(not_returned, exchange.after) | blocks.arrays(merged)
+    return blocks.modified(not_returned, exchange.after) | blocks.storable(merged)
 
 
 def _combine(neighbourhood: Near, means: Payload) -> Payload:
@@ -250,11 +254,17 @@ def _combine(neighbourhood: Near, means: Payload) -> Payload:
     # gossip, `row` is None. A server that has sampled no client keeps its model.
     server_weights = step.mixing.row
     has_no_senders = server_weights is not None and not len(server_weights.ids)
+    # Training has checked that its results are finite, unless a transform or a robust rule lets
+    # other values arrive. A further check of each tensor would wait for the GPU.
+    are_finite = not transforms(run) and "robust aggregation" not in run.merge.offers
+    gpu_weights = cache(partial(neighbourhood.weights.float().to, non_blocking=True))
     for name, sender_rows in neighbourhood.received.items():
         if name in merged:
             continue
         if has_no_senders:
             merged[name] = neighbourhood.before[name]
+        elif are_finite and sender_rows.is_cuda and sender_rows.dtype == torch.float32:
+            merged[name] = torch.tensordot(gpu_weights(sender_rows.device), sender_rows, 1)
         else:
             merged[name] = weighted_mean(name, step, neighbourhood.weights, sender_rows)
 

@@ -425,7 +425,7 @@ def mix_peers(
             after=after,
             received=assemble(shared={}, ids=senders, sources=messages),
         )
-        after |= worker.aggregate(step, exchange, report)  # It returns the aggregated tensors.
+        after |= blocks.arrays(worker.aggregate(step, exchange, report))
         # The aggregated model becomes the new start copy of each client that has just trained.
         # `step.cohort.at(ids)` returns a mask that is True for those clients.
         for name in _names_with_start(after):

@@ -7,7 +7,7 @@ summing the clients' models on the workers before they reach the server.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -15,6 +15,7 @@ import numpy as np
 from fedscale.config import RunConfig
 from fedscale.core.part import overrides_hook
 from fedscale.core.steps.step import Step
+from fedscale.engine import blocks
 from fedscale.engine.blocks import Entries
 from fedscale.store.checkpoints.state import Block, as_rows, assemble, broadcast
 from fedscale.updates.transform import transforms
@@ -27,8 +28,8 @@ if TYPE_CHECKING:
 class Exchange:
     """The models that a server or a group of gossip clients aggregates in one call.
 
-    Models are dicts from names to arrays. Each array has one row per client, or a single row that
-    all clients share.
+    Models are dicts from names to arrays or tensors. Each has one row per client, or a single row
+    that all clients share.
 
     Attributes:
         receivers: the C clients that aggregate. A server is represented by client 0.
@@ -40,10 +41,15 @@ class Exchange:
 
     receivers: range | np.ndarray
     senders: np.ndarray
-    before: Block  # A `Block` holds only NumPy arrays, which is how state is stored.
-    after: Entries  # `Entries` may also hold PyTorch tensors, such as the results of training.
+    before: Entries
+    after: Entries
     received: Entries
     means: Entries | None = None
+
+    def in_main_memory(self) -> Exchange:
+        """Return these inputs with NumPy arrays in place of the receivers' and senders' tensors."""
+        before, after, received = map(blocks.arrays, (self.before, self.after, self.received))
+        return replace(self, before=before, after=after, received=received)
 
     def single(self, step: Step, place: int, all_senders: bool) -> Exchange:
         """Return a copy of these aggregation inputs for the one client `receivers[place]`.

@@ -36,7 +36,7 @@ from fedscale.engine.rounds.asynchronous import AsyncGossipStages, AsyncServerSt
 from fedscale.engine.rounds.gossip import GossipStages
 from fedscale.engine.rounds.server import ServerStages
 from fedscale.engine.rounds.stages import Future, Stages, Workers
-from fedscale.local.sgd import general_rate
+from fedscale.local.sgd import reported_rate
 from fedscale.updates.transform import UpdateTransform, active_transforms
 
 if TYPE_CHECKING:
@@ -110,6 +110,9 @@ class StepExecutor(Workers):
         except BaseException:
             self._discard_live_nodes()
             raise
+        averaging = self.run.weight_averaging
+        if averaging is not None and averaging._is_due(step.round):
+            pending.reports += self.call_all("update_averages", step.round)
         if self.observer is not None:
             pending.diagnostics = self._submit_diagnostics(step, snapshots_before)
         return pending
@@ -189,9 +192,8 @@ class StepExecutor(Workers):
     @cached_property
     def _batches_per_round(self) -> int:
         """The number of mini-batches per round if clients mix after each one; otherwise 0."""
-        # `samples` has each client's number of training samples, and `regime` is the protocol.
-        largest_client_size = int(self.samples.max(initial=0))
-        return self.run.regime._batches_per_round(self.run, largest_client_size)
+        longest_epoch = int(self.epoch_lengths.max(initial=0))
+        return self.run.regime._batches_per_round(self.run, longest_epoch)
 
     @property
     def _mixes_every_batch(self) -> bool:
@@ -277,7 +279,7 @@ class StepExecutor(Workers):
         if not self.run.trains or self.run.merge.key == "ntk":
             row |= dict.fromkeys(("gradient_steps", "gradient_samples", "trained_weights"))
         elif last_step.train and row[RATE] is None:  # Custom code may have logged its own rate.
-            row[RATE] = general_rate(self.run, last_step)
+            row[RATE] = reported_rate(self.run, last_step)
         if self.observer is not None:
             diagnostics = self.pool.get(pending.diagnostics)
             # `columns` converts the diagnostics to a dict of result columns.

@@ -30,10 +30,11 @@ from fedscale.core.steps.step import Step
 from fedscale.engine import blocks, scheduling
 from fedscale.engine.algorithm.selection import selected_step
 from fedscale.engine.errors import error_context
+from fedscale.engine.gathering import gather
 from fedscale.engine.rounds.exchange import Exchange, mixes_by_row, only_averages
 from fedscale.engine.rounds.stages import Future, Stages
 from fedscale.engine.rows import StageReport
-from fedscale.store.checkpoints.state import Block, ClientStore, Rows, as_rows, assemble
+from fedscale.store.checkpoints.state import Block, Rows, as_rows
 from fedscale.updates.transform import transforms
 
 if TYPE_CHECKING:
@@ -145,9 +146,9 @@ def _avoids_copies(worker: ClientWorker, step: Step) -> bool:
 def train_all(worker: ClientWorker, step: Step, clients: np.ndarray) -> StageReport:
     """Train a worker's active clients, and store what all its clients will send in its outbox."""
     state = worker.state
-    trainer = worker.trainer(step)
+    trainer = worker.trainer(step, stores_results=True)
     worker.step = step  # `mix` reads the step from here.
-    worker.outbox = ClientStore(state.clients)
+    worker.outbox = state.new_outbox()
     uses_views = _avoids_copies(worker, step)
 
     def store(ids: np.ndarray, block: Block, result: LocalResult) -> None:
@@ -157,7 +158,7 @@ def train_all(worker: ClientWorker, step: Step, clients: np.ndarray) -> StageRep
         `result.changed` has the tensors that training changed or added, and `result.sent` has the
         names of the tensors that the clients send.
         """
-        changed = blocks.arrays(result.changed)  # This converts tensors to NumPy arrays.
+        changed = blocks.storable(result.changed)
         # `send` looks up in `worker.sent` which of the outbox's entries form a message.
         worker.sent = _message_sources(worker, step, tensor_names=result.sent)
         if step.order == "combine":
@@ -175,7 +176,7 @@ def train_all(worker: ClientWorker, step: Step, clients: np.ndarray) -> StageRep
 
     # The trainer divides the clients into groups that fit in memory, given the size of one client's
     # state (`row_bytes`). For each group, it calls `read`, trains the clients and calls `store`.
-    read = partial(state.read, copy=not uses_views)
+    read = partial(state.load, copy=not uses_views)
     trainer.train(clients, state.row_bytes, read, store)
     return trainer.report
 
@@ -221,16 +222,20 @@ def _newly_allocated(changed: Block, before: Block) -> list[str]:
     return [
         name
         for name, value in blocks.trained(changed).items()
-        if name in before and not np.may_share_memory(value, before[name])
+        if isinstance(value, np.ndarray)
+        and isinstance(before.get(name), np.ndarray)
+        and not np.may_share_memory(value, before[name])
     ]
 
 
-def send(worker: ClientWorker, ids: np.ndarray, copy: bool = True) -> Rows:
-    """Return the tensors that a worker's clients among `ids` send to their neighbours.
+def send(worker: ClientWorker, ids: np.ndarray) -> Rows:
+    """Return the arrays that a worker's clients among `ids` send to another worker's clients."""
+    return blocks.array_rows(_messages(worker, ids, copy=True))
 
-    The result maps each tensor's name to (client IDs, an array with one row per ID).
-    """
-    rows = worker.outbox.rows(ids, worker.sent.values(), copy)
+
+def _messages(worker: ClientWorker, ids: np.ndarray, copy: bool) -> Rows:
+    """Map the name of each tensor that clients send to (client IDs, one row per ID)."""
+    rows = worker.outbox.stored_rows(ids, worker.sent.values(), copy)
     return {name: rows[entry] for name, entry in worker.sent.items() if entry in rows}
 
 
@@ -252,9 +257,9 @@ def mix(worker: ClientWorker, receivers: range, senders: np.ndarray, *others: Ro
         after.pop(blocks.LOSS, None)  # The training loss is part of the message, not of the state.
 
         read_ids = _senders_to_read(worker, senders, others, uses_views)
-        # `assemble` joins the messages from all workers into one array per tensor, with one row per
+        # `gather` joins the messages from all workers into one array per tensor, with one row per
         # sender. Its first argument is for default values, of which there are none here.
-        received = assemble({}, read_ids, [send(worker, read_ids, copy=not uses_views), *others])
+        received = gather({}, read_ids, [_messages(worker, read_ids, copy=not uses_views), *others])
         exchange = Exchange(receivers, read_ids, before, after, received)
         merged = worker.aggregate(step, exchange, report)
 
@@ -268,8 +273,8 @@ def mix(worker: ClientWorker, receivers: range, senders: np.ndarray, *others: Ro
 
 def _own_models(worker: ClientWorker, ids: np.ndarray, copy: bool) -> tuple[Block, Block]:
     """Return the models of the worker's clients `ids` from before and after local training."""
-    stored = worker.state.read(ids, copy=copy)
-    in_outbox = worker.outbox.read(ids, copy=copy)
+    stored = worker.state.load(ids, copy=copy)
+    in_outbox = worker.outbox.load(ids, copy=copy)
     if worker.step.order == "combine":  # The clients send their models from before training.
         return in_outbox, stored
     return stored, in_outbox  # The clients send their trained models.
@@ -294,6 +299,8 @@ def _can_read_whole_outbox(worker: ClientWorker, step: Step) -> bool:
     # A matrix product would spend time on every sender. Two other ways of aggregating read only a
     # receiver's actual neighbours: an algorithm's own `aggregate` hook, and adding the neighbours'
     # rows one by one (`mixes_by_row`).
+    if worker.device != "cpu":  # A GPU always uses a product.
+        return False
     has_custom_aggregate = worker.algorithm is not None and worker.algorithm.has_custom_aggregate
     skips_zero_weights = has_custom_aggregate or mixes_by_row(step)
     return skips_zero_weights and len(worker.context.clients) <= MAX_VIEWED_CLIENTS

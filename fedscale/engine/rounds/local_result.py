@@ -95,17 +95,18 @@ def check_finite(
     loss: np.ndarray,
     idle: np.ndarray,
     changed: Entries,
+    total: complex | None = None,
 ) -> None:
     """Raise a DivergedError for the first client whose loss or tensors are not finite.
 
     The mask `idle` marks the clients whose loss is skipped, for example because they took no step.
     `changed` may hold both PyTorch tensors and NumPy arrays, with one row per client.
+    `total` is their `tensor_total`, if the caller has already read it.
     """
     finite = idle | np.isfinite(loss)
-    # One NaN or infinity would spread to the sum of all PyTorch tensors, and reading that sum waits
-    # for the GPU only once. If it is finite, only the NumPy arrays remain to be checked.
-    total = sum(value.sum() for value in changed.values() if torch.is_tensor(value))
-    if cmath.isfinite(total):  # Unlike `math`, `cmath` also accepts complex numbers.
+    if total is None:
+        total = complex(tensor_total(changed))
+    if cmath.isfinite(total):  # Only the NumPy arrays remain to be checked.
         changed = {name: value for name, value in changed.items() if not torch.is_tensor(value)}
     for array in blocks.arrays(changed).values():
         # Only floating-point ("f") and complex ("c") arrays can hold such values.
@@ -121,6 +122,19 @@ def check_finite(
             f"round {step.round}, client {ids[first]}: loss {loss[first]:.4g}; local training "
             "diverged (the loss or the parameters are not finite), so try a lower learning rate"
         )
+
+
+def tensor_total(entries: Entries) -> torch.Tensor:
+    """Return the sum of all tensors, to which a single NaN or infinity would spread."""
+    sums = (value.sum() for value in entries.values() if torch.is_tensor(value))
+    return sum(sums, torch.zeros(()))
+
+
+def fetch_with_total(loss: torch.Tensor, entries: Entries) -> tuple[np.ndarray, complex]:
+    """Return the clients' losses and the `tensor_total` of `entries`, with one wait for a GPU."""
+    total = tensor_total(entries).abs().to(loss, non_blocking=loss.is_cuda)
+    numbers = torch.cat([loss, total[None]]).cpu().numpy()
+    return numbers[:-1], numbers[-1]
 
 
 def detached(payload: Payload) -> Entries:

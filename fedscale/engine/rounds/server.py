@@ -14,6 +14,7 @@ state, trains them, and returns their new state to its owner.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -25,12 +26,13 @@ from fedscale.engine import blocks, scheduling
 from fedscale.engine.algorithm.selection import selected_step
 from fedscale.engine.blocks import Entries
 from fedscale.engine.errors import error_context
+from fedscale.engine.gathering import gather
 from fedscale.engine.problems import precomputes_features
 from fedscale.engine.rounds.exchange import Exchange, needs_all_messages
 from fedscale.engine.rounds.stages import Future, Stages, Workers
 from fedscale.engine.rows import StageReport
 from fedscale.merge.mean import Mean
-from fedscale.store.checkpoints.state import Block, Rows, as_rows, assemble, select
+from fedscale.store.checkpoints.state import Block, Rows, as_rows, select
 from fedscale.updates.transform import transforms
 
 if TYPE_CHECKING:
@@ -229,18 +231,18 @@ class Upload:
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Move the tensors to main memory when Ray sends the upload to another process."""
-        return Upload, (blocks.arrays(self.sums), [_in_main_memory(rows) for rows in self.rows])
+        return Upload, (blocks.arrays(self.sums), [blocks.array_rows(rows) for rows in self.rows])
 
 
-def _in_main_memory(rows: Rows) -> Rows:
-    """Return `rows` with each tensor converted to a NumPy array."""
-    values = blocks.arrays({name: value for name, (_, value) in rows.items()})
-    return {name: (ids, values[name]) for name, (ids, _) in rows.items()}
+def _keeps_results(worker: ClientWorker) -> bool:
+    """Return whether a worker is alone on a GPU, so that Ray need not pass on its tensors."""
+    context = worker.context
+    return context.device != "cpu" and len(context.clients) == context.run.data.clients
 
 
 def train_cohort(
     worker: ClientWorker, step: Step, cohort: np.ndarray, inbox: Inbox | None, *borrowed: Rows
-) -> tuple[Upload, list[Rows], StageReport]:
+) -> tuple[Upload | None, list[Rows], StageReport]:
     """Train the sampled clients that were assigned to a worker, and sum their models.
 
     Args:
@@ -251,7 +253,8 @@ def train_cohort(
         borrowed: the per-client state of the clients that belong to other workers.
 
     Returns:
-        The upload to the server, the borrowed clients' new state, and training metrics.
+        The upload to the server unless the worker keeps it, the borrowed clients' new state, and
+        training metrics.
     """
     run = worker.context.run
     state = worker.state
@@ -259,7 +262,7 @@ def train_cohort(
     assert weights is not None
     # Like `create_messages`, store the server's model and state as the `broadcast` hook left them.
     state.share(inbox.server if inbox else {})
-    trainer = worker.trainer(step, inbox)
+    trainer = worker.trainer(step, inbox, stores_results=True)
     upload = Upload(device=worker.context.update_device)
     borrowed_states: list[Rows] = []
     # A borrowed client's ID is below or above the range that this worker stores, `state.clients`.
@@ -267,16 +270,10 @@ def train_cohort(
     ids_below = range(state.clients.start)
     ids_above = range(state.clients.stop, num_clients)
 
-    def read(ids: np.ndarray) -> Block:
-        """Return the state of the clients `ids`, as a dict of arrays with one row per client."""
-        # `assemble` takes a client's private values from this worker's store (`state.rows`) or from
-        # `borrowed`. Where a client has no private value, it gets the one in `state.shared`.
-        return assemble(state.shared, ids, [state.rows(ids), *borrowed])
-
     def upload_and_store(ids: np.ndarray, block: Block, result: LocalResult) -> None:
         """Add the trained clients' messages to the upload, and save the rest of their state.
 
-        `block` is the state that `read` returned, and `result.changed` has the tensors that
+        `block` is the state from which they started, and `result.changed` has the tensors that
         training has changed since.
         """
         with error_context(f"round {step.round}, aggregation", ids), trainer.report.merging():
@@ -290,29 +287,40 @@ def train_cohort(
             upload.add(run, ids, message, weights.at(ids))
             if step.train:
                 upload.rows.append(as_rows({blocks.LOSS: result.loss}, ids))
-            private = as_rows(blocks.arrays(result.changed), ids)
+            private = as_rows(blocks.storable(result.changed), ids)
             state.write(private)  # The store ignores the rows of borrowed clients.
             # Those rows are collected instead, to be returned to the workers that store them.
             for id_range in (ids_below, ids_above):
                 if rows := select(private, id_range):  # the rows with IDs in that range
-                    borrowed_states.append(rows)
+                    borrowed_states.append(blocks.array_rows(rows))
 
     # The trainer divides the cohort into groups that fit in memory, given the size of one client's
     # state. For each group, it calls `read`, trains, and calls `upload_and_store`.
+    read = partial(state.load, borrowed=borrowed)
     trainer.train(cohort, state.row_bytes, read, upload_and_store)
+    if _keeps_results(worker):
+        worker.upload = upload
+        return None, borrowed_states, trainer.report
     return upload, borrowed_states, trainer.report
 
 
-def update_server(worker: ClientWorker, step: Step, *uploads: Upload) -> tuple[Block, StageReport]:
-    """Aggregate the workers' uploads; return the new global model and the server's metrics."""
+def update_server(
+    worker: ClientWorker, step: Step, *sent: Upload | None
+) -> tuple[Block, StageReport]:
+    """Aggregate the workers' uploads; return the new global model and the server's metrics.
+
+    A worker that has kept its upload also stores the new model itself, and returns no tensors.
+    """
+    uploads: list[Upload] = [upload or worker.upload for upload in sent]
+    worker.upload = None
     senders = step.cohort.ids
     report = StageReport()
     with error_context(f"round {step.round}, aggregation", senders), report.merging():
         # The aggregation code is shared with gossip, in which each receiver is a client. Client 0
         # therefore plays the server's part, and its state supplies the old global model.
-        before = worker.state.read(np.arange(1))
-        # `assemble` joins what the uploads hold separately for each client into one row per sender.
-        received = assemble({}, senders, [rows for upload in uploads for rows in upload.rows])
+        before = worker.state.load(np.arange(1))
+        # `gather` joins what the uploads hold separately for each client into one row per sender.
+        received = gather({}, senders, [rows for upload in uploads for rows in upload.rows])
         # The weights sum to 1 over all workers, so the total of their sums is the mean.
         means = Mean._total([upload.sums for upload in uploads])
         if not len(senders):
@@ -332,7 +340,11 @@ def update_server(worker: ClientWorker, step: Step, *uploads: Upload) -> tuple[B
             received=received,
             means=means,
         )
-        return worker.aggregate(step, exchange, report), report
+        model = worker.aggregate(step, exchange, report)
+        if _keeps_results(worker):
+            worker.state.share(model)
+            return {}, report
+        return blocks.arrays(model), report
 
 
 def _new_tensors(server_state: Block, arrived: Entries) -> Entries:

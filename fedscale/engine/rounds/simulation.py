@@ -66,7 +66,8 @@ class TimedExecutor(StepExecutor):
             workload = self._measure_initial_workload(clock_type)
         # Each round's workload takes its operation counts from this initial measurement.
         self.initial = workload
-        self.clock = clock_type(Fleet(self.run, self.samples, devices), workload, client_stats)
+        fleet = Fleet(self.run, self.samples, devices, self.epoch_lengths)
+        self.clock = clock_type(fleet, workload, client_stats)
         if clock_state:
             self.clock.restore(clock_state)
         for key, value in saved_arrays.items():

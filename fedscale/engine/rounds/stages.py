@@ -30,6 +30,7 @@ class Workers:
     Attributes:
         pool: starts calls on the workers, which it identifies by their index.
         samples: the number of training samples of every client.
+        epoch_lengths: the number of samples that every client draws per epoch.
         chunk: the number of clients that a worker processes at a time.
         dense: whether a custom component needs all of a worker's clients at once, not in chunks.
         versions: the older global models from which asynchronous clients are still training, by
@@ -41,6 +42,7 @@ class Workers:
     run: RunConfig
     pool: Pool
     samples: np.ndarray
+    epoch_lengths: np.ndarray
     chunk: int
     dense: bool
     versions: dict[int, Future] = field(default_factory=dict, init=False)

@@ -46,7 +46,12 @@ from fedscale.engine.errors import (
 from fedscale.engine.footprint import statistics_bytes
 from fedscale.engine.hooks.calls import call_hook
 from fedscale.engine.hooks.in_place_edits import modified_in_place
-from fedscale.engine.rounds.local_result import LocalResult, check_finite, detached
+from fedscale.engine.rounds.local_result import (
+    LocalResult,
+    check_finite,
+    detached,
+    fetch_with_total,
+)
 from fedscale.engine.rounds.sending import send_updates
 from fedscale.engine.rows import StageReport
 from fedscale.local.clients import Clients
@@ -76,6 +81,7 @@ class LocalTrainer:
         update: Update | None = None,
         private_bytes: int = 0,
         batched_clients: int = 0,
+        free_memory: Callable[[], bool] = lambda: False,
     ) -> None:
         """Prepare a round.
 
@@ -86,12 +92,14 @@ class LocalTrainer:
             update: the training function of the run's algorithm; None if `local` trains instead.
             private_bytes: the size of the state that the algorithm keeps for one client.
             batched_clients: how many clients the algorithm trains together; 0 if it is not batched.
+            free_memory: moves stored state off the GPU, and returns whether there was any.
         """
         self.context = context
         self.step = step
         self.update = update
         self.private_bytes = private_bytes
         self.batched_clients = batched_clients
+        self.free_memory = free_memory
         self.report = StageReport()
 
     def train(
@@ -122,13 +130,17 @@ class LocalTrainer:
         while groups:
             ids = groups.popleft()
             block = read(ids)
-            if result := self._run_if_it_fits(ids, block):
+            try:
+                result = self.run(ids, block)
+            except ClientFailedError as error:
+                if not is_out_of_memory(error) or not self._make_room(ids):
+                    raise
+                result = None
+            if result:
                 store(ids, block, result)
-            else:  # The GPU ran out of memory, so all remaining clients form smaller groups.
+            else:
                 gc.collect()  # Reference cycles may still hold the failed attempt's tensors.
-                context.max_clients = len(ids) // 2
-                remaining = np.concatenate([ids, *groups])
-                groups = deque(context.chunks(remaining, row_bytes))
+                groups = deque(context.chunks(np.concatenate([ids, *groups]), row_bytes))
             del block, result  # Free this group before reading the next.
 
     def _train_algorithm(
@@ -145,7 +157,7 @@ class LocalTrainer:
         elif transforms(self.context.run):
             group_size = 1  # Transformed results cannot be joined, so a group would save no time.
         else:
-            memory_budget = scheduling.CHUNK_BYTES["cpu"]
+            memory_budget = self._algorithm_group_bytes()
             clients_that_fit = memory_budget // max(1, row_bytes, self.private_bytes)
             group_size = max(1, min(clients_that_fit, MAX_ALGORITHM_CLIENTS))
 
@@ -172,20 +184,25 @@ class LocalTrainer:
                 store(ids[positions], block, self.run(ids[positions], block, update=result))
             del group_state, results, block, result  # Free this group before reading the next.
 
-    def _run_if_it_fits(self, ids: np.ndarray, block: Block) -> LocalResult | None:
-        """Train a group, or return None if the GPU runs out of memory and the group can be split.
+    def _algorithm_group_bytes(self) -> int:
+        """Return the size of the models that a group may have if its clients train one by one."""
+        if self.context.device == "cpu":
+            return scheduling.CHUNK_BYTES["cpu"]
+        return int(scheduling.ALGORITHM_GROUP_BYTES["cuda"] * self.context.memory_scale)
 
-        Splitting the group is the last resort: before the error arrives here, the model has already
-        been tried with its smallest forward passes.
+    def _make_room(self, ids: np.ndarray) -> bool:
+        """Free the GPU's memory after it has run out, and return whether that was possible.
+
+        Before the error arrives here, the model has been tried with its smallest forward passes.
+        The stored state leaves the GPU first, and smaller groups are the last resort.
         """
-        try:
-            return self.run(ids, block)
-        except ClientFailedError as error:
-            # If `context.dense` is set, the worker must process all its clients in one group.
-            can_split = len(ids) != 1 and not self.context.dense
-            if can_split and is_out_of_memory(error):
-                return None
-            raise
+        if self.free_memory():
+            return True
+        # If `context.dense` is set, the worker must process all its clients in one group.
+        if len(ids) == 1 or self.context.dense:
+            return False
+        self.context.max_clients = len(ids) // 2
+        return True
 
     def run(self, ids: np.ndarray, block: Block, update: LocalResult | None = None) -> LocalResult:
         """Obtain the training result of a group of clients, send it, and return it.
@@ -274,14 +291,14 @@ class LocalTrainer:
 
         # `clients.fits` has the result of each call of `fit`. The last one gives the reported loss.
         if clients.fits:
-            loss = clients.fits[-1].loss.numpy()
+            loss, total = fetch_with_total(clients.fits[-1].loss, new_state)
             took_no_step = clients.fits[-1].steps.numpy() == 0
         else:
-            loss = np.full(len(ids), np.nan, np.float32)
+            loss, total = np.full(len(ids), np.nan, np.float32), None
             took_no_step = np.ones(len(ids), bool)
         # All of a client's Poisson batches may be empty. Divergence then shows in its weights.
         has_no_loss = np.isnan(loss) if uses_dp_sgd(config) else took_no_step
-        check_finite(config, step, ids, loss, has_no_loss, new_state)
+        check_finite(config, step, ids, loss, has_no_loss, new_state, total)
         # The optimizer's state, such as momentum, is normally discarded. The protocol can keep it
         # for the next round (`step.remember`), and the user for all rounds (`optimizer.carry`).
         keeps_optimizer_state = step.remember or config.optimizer.carry
@@ -357,6 +374,7 @@ def _scale_update(block: Block, result: LocalResult, scales: np.ndarray) -> None
     result.changed = blocks.arrays(result.changed)  # This converts tensors to NumPy arrays.
     # `blocks.trained` selects the trainable parameters, without buffers and algorithm state.
     for name in blocks.trained(result.changed).keys() & result.sent:
-        update = result.changed[name] - block[name]
+        (old,) = blocks.arrays({name: block[name]}).values()
+        update = result.changed[name] - old
         update *= per_row(scales, update)
-        result.changed[name] = block[name] + update
+        result.changed[name] = old + update

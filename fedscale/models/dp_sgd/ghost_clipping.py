@@ -16,7 +16,6 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 from torch.autograd.graph import GradientEdge, get_gradient_edge
-from torch.func import functional_call
 from torch.overrides import TorchFunctionMode
 
 from fedscale.core.payload import Payload
@@ -26,8 +25,6 @@ from fedscale.core.torch_internals import (
     tree_leaves,
     version_of,
 )
-from fedscale.models.builtin.cnn import Cnn
-from fedscale.models.builtin.convnet import ConvNet
 from fedscale.models.dp_sgd.sample_gradients import RULES, SampleGradients, UnknownGradientError
 from fedscale.models.fast.fused_sgd import clipping_factors
 from fedscale.models.fast.kernels import Kernels
@@ -41,20 +38,16 @@ _Params = Mapping[str, Tensor]
 class GhostClipping:
     """Clips the per-sample gradients of one client at a time."""
 
-    def __init__(self, learner: Stacked | Cnn) -> None:
+    def __init__(self, learner: Stacked) -> None:
         self.learner = learner
-        if isinstance(learner, Cnn):
-            with torch.device("meta"):
-                self.module = ConvNet(learner.shapes, half=False, fast=False)
+        self.summed_loss: Callable[[Tensor, Tensor], Tensor] = learner.task.total
 
     @classmethod
     def of(cls, learner: Learner, params: _Params) -> GhostClipping | None:
         """Return the shortcut if it applies to the model; `params` are those of any client."""
-        if not isinstance(learner, Stacked | Cnn) or learner.plain_reason:
+        if not isinstance(learner, Stacked) or learner.plain_reason:
             return None
         # In bfloat16, the norms would be too imprecise to bound a sample's influence.
-        if isinstance(learner, Cnn):
-            return None if learner.half else cls(learner)
         if learner.network._lora_prefixes or learner.network._uses_bfloat16:
             return None
         shortcut = cls(learner)
@@ -85,7 +78,7 @@ class GhostClipping:
         params = model.trained.at(0)
         dropout_seed = dropout_seeds[0] if dropout_seeds else None
         recorder = _LayerRecorder(params)
-        loss = self.learner.task.total(self._logits(params, x, recorder, dropout_seed), y)
+        loss = self.summed_loss(self._logits(params, x, recorder, dropout_seed), y)
         found = recorder.sample_gradients(loss)
         grads = {name: grad for name, grad in found.items() if name in totals}
         norms = torch.stack([grad.squared_norms() for grad in grads.values()], dim=1).sqrt()
@@ -114,12 +107,8 @@ class GhostClipping:
                 modes.enter_context(Kernels(weights={}))
             if dropout_seed is not None:
                 modes.enter_context(ClientDropout([dropout_seed], place=None))
-            if isinstance(learner, Stacked):
-                learner.network.set_mode(training=True, batch=len(x))
-                return learner.network.call(params, {}, learner.ready(x), recorder).logits
-            with recorder:
-                logits: Tensor = functional_call(self.module, dict(params), (x,), tie_weights=False)
-            return logits
+            learner.network.set_mode(training=True, batch=len(x))
+            return learner.network.call(params, {}, learner.ready(x), recorder).logits
 
 
 class _OperatorCall(NamedTuple):

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import random
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from typing import Literal
 from weakref import WeakKeyDictionary
 
@@ -49,6 +50,8 @@ class VmapClipping:
 
     def __init__(self, learner: Stacked, randomness: _Randomness) -> None:
         self.learner = learner
+        self.summed_loss: Callable[[Tensor, Tensor], Tensor] | None = None
+        """Replaces the task's loss."""
         self.path = learner._network_path
         self.randomness = randomness
 
@@ -98,7 +101,7 @@ class VmapClipping:
         with _open(self.path, model) as client, use_math_attention(), warnings.catch_warnings():
             # PyTorch loops over the samples in operators without a batching rule, and warns.
             warnings.filterwarnings("ignore", "There is a performance drop")
-            sample_loss = _SampleLoss(self.path, client.module)
+            sample_loss = _SampleLoss(self.path, client.module, self.summed_loss)
             tensors = client.tensors()
 
             def loss(params: dict[str, Tensor], x: Tensor, y: Tensor, position: Tensor) -> Tensor:
@@ -142,14 +145,20 @@ def choose_vmap(learner: object, run: RunSettings, is_large: bool) -> VmapClippi
 class _SampleLoss(nn.Module):
     """The loss of one sample as a module, because `functional_call` can only call `forward`."""
 
-    def __init__(self, path: NetworkPath, module: nn.Module) -> None:
+    def __init__(
+        self,
+        path: NetworkPath,
+        module: nn.Module,
+        loss: Callable[[Tensor, Tensor], Tensor] | None = None,
+    ) -> None:
         super().__init__()
+        self.loss = loss or partial(path.summed_loss, module)
         self.path = path
         self.module = module
 
     def forward(self, x: Tensor, y: Tensor) -> Tensor:
         logits = self.path.forward(self.module, x[None], training=True)
-        return self.path.summed_loss(self.module, logits, y[None])
+        return self.loss(logits, y[None])
 
 
 @contextmanager

@@ -26,6 +26,7 @@ from torch import Tensor, nn
 from fedscale.core.payload import DRAWS
 from fedscale.models.fast.direct import DirectPasses
 from fedscale.models.fast.kernels import Factors
+from fedscale.models.fast.vmap import VmapPasses
 from fedscale.models.full.dropout import ClientDropout
 from fedscale.models.inspection.probing import ModelProbe, first_sentence
 
@@ -87,16 +88,23 @@ class _Compiled(nn.Module):
 class CompiledPasses(DirectPasses):
     """Computes the gradients of batches of `batch_size` samples with compiled kernels."""
 
-    def __init__(self, learner: Any, batch_size: int) -> None:
-        """Prepare the passes for `learner`, the object that trains all clients' models."""
+    def __init__(self, uncompiled: VmapPasses, batch_size: int) -> None:
+        """Replace the training passes of `uncompiled`, which still evaluates the model."""
         # With `together=False`, each forward pass has a single client. The base class sets
         # `self.learner` and `self.network`. The network holds the one `module` that all clients
         # share, and its method `call` runs that module with a given client's tensors.
-        super().__init__(learner, together=False)
+        super().__init__(uncompiled.learner, together=False)
+        self.uncompiled = uncompiled
+        self.one_by_one = uncompiled.one_by_one
+        self.description = uncompiled.description
         self.batch_size = batch_size
         self.wrapper = _Compiled(self.network.module)
         # This is the shape of the noise in each dropout call. The first pass with dropout sets it.
         self.dropout_shapes: list[tuple[int, ...]] | None = None
+
+    def samples_per_pass(self, whole_batch: int = 0) -> int:
+        """Return the limit of the uncompiled passes, because dropout's masks depend on it."""
+        return self.uncompiled.samples_per_pass(whole_batch)
 
     def _logits(
         self,

@@ -9,7 +9,7 @@ There are two variants, and `DirectPasses.choose` picks one from the model alone
 
 `add_gradients` handles one training step. `_groups` divides the clients' mini-batches among forward
 passes, `_forward` and `_backward` run each pass, and the gradients are added to given tensors.
-`sgd_steps` builds SGD on that, by adding the gradients to the momentum or to the weights.
+`FusedSGD` builds on that, by adding the gradients to the momentum or to the weights.
 
 Both variants avoid a temporary tensor for the weight gradient of a linear layer y = x · Wᵀ. That
 gradient is (gradient of y)ᵀ · x. The model runs inside `Kernels`, a context that detaches W from
@@ -21,7 +21,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import nullcontext
-from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -29,9 +28,10 @@ from torch import Tensor
 
 from fedscale.core.payload import DRAWS, Payload
 from fedscale.models import passes
-from fedscale.models.client_axis import count_clients
+from fedscale.models.client_axis import count_clients, zero_gradients
 from fedscale.models.fast.fused_sgd import FusedSGD
 from fedscale.models.fast.kernels import Factors, Kernels
+from fedscale.models.fast.vmap import VmapPasses
 from fedscale.models.full.dropout import ClientDropout, preserve_rng_state
 from fedscale.models.full.network import Network
 from fedscale.models.group_loss import GroupLoss
@@ -53,10 +53,12 @@ vmap turns the clients' convolutions into one grouped convolution, which is slow
 MIN_ACTIVATIONS_ALONE_IN_COLOUR = 2**12
 """The same limit for colour images. It is lower because oneDNN, PyTorch's convolution library on a
 CPU, has no fast weight gradient for groups of three channels."""
+SINGLE_CLIENT_VALUES = 2**24
+"""Maximum activations per training pass if clients run alone: 64 MB."""
+ACTIVATIONS_PER_WEIGHT = 4
+"""A large model raises that limit, because each pass reorders all weights and their gradients."""
 CACHE_BYTES = 2**22
-"""The size of the weights and momentum that `sgd_steps` expects to stay in the CPU's cache."""
-WINDOW_BYTES = 2**24
-"""The total size of the mini-batches that `sgd_steps` loads in advance."""
+"""The size of the weights and momentum that fused steps expect to stay in the CPU's cache."""
 FREE_PADDING = 32
 """Padding a batch to this many samples costs less than another forward pass."""
 PASS_OVERHEAD = 2**23
@@ -85,24 +87,23 @@ class _Pass(NamedTuple):
     losses: Tensor
 
 
-class DirectPasses:
+class DirectPasses(VmapPasses):
     """Computes the gradients of many clients, each with its own weights and mini-batch.
 
     The clients' tensors come as a `payload`: a dict of parameters and buffers, each with one row
     per client. `payload.trained` selects the parameters, and `payload.at(clients)` selects rows.
 
     Attributes:
-        learner: the `Stacked` object that trains the clients and delegates the passes to this one.
         together: whether clients share a forward pass.
-        network: holds the one `module` that all clients run, and calls it with given weights.
-        default_buffers: that module's own buffers, by their paths in it.
+        default_buffers: the module's own buffers, by their paths in it.
         padding_per_pass: the number of padding samples that cost as much as another pass.
     """
 
     def __init__(self, learner: Any, together: bool) -> None:
-        self.learner = learner
+        super().__init__(learner, one_by_one=not together)
         self.together = together
-        self.network: Network = learner.network
+        if together:
+            self.description = "batched linear layers"
         self.default_buffers = {
             path: self.network.module.get_buffer(path)
             for path in self.network._buffer_paths.values()
@@ -130,65 +131,42 @@ class DirectPasses:
             return cls(learner, together=True)
         return cls(learner, together=False) if runs_faster_alone(network) else None
 
-    def sgd_steps(
-        self,
-        payload: Payload,
-        batches: Iterator[Batch],
-        sgd: FusedSGD,
-        chunk: int,
-        loss: GroupLoss | None,
-    ) -> Tensor:
-        """Take SGD steps in place, and return the sum of each client's losses.
+    def samples_per_pass(self, whole_batch: int = 0) -> int:
+        """Return the most samples of a training pass, which is more if clients run alone."""
+        # A model with dropout keeps the common size, because its masks depend on where a batch is
+        # split.
+        if self.together or self.learner.random:
+            return super().samples_per_pass(whole_batch)
+        limit = max(SINGLE_CLIENT_VALUES, ACTIVATIONS_PER_WEIGHT * self.learner._num_weights)
+        return max(1, whole_batch, limit // self.network._activations_per_sample)
 
-        The order of the work keeps a few clients' weights in the CPU's cache for many steps. A
-        window is a list of consecutive steps whose mini-batches are loaded in advance, and a block
-        is a range of clients. For example, with windows of 10 steps and blocks of 2 clients:
-
-            clients 0 and 1 take steps 1 to 10, then clients 2 and 3 take steps 1 to 10,
-            clients 0 and 1 take steps 11 to 20, then clients 2 and 3 take steps 11 to 20.
-
-        Args:
-            payload: the clients' parameters and buffers, sorted by decreasing number of steps.
-            batches: (inputs, labels, counts) for each step, as `add_gradients` takes them. Clients
-                that have finished are missing from the end of `counts`.
-            sgd: the optimizer and its state.
-            chunk: the largest number of samples in one pass. It must hold a whole mini-batch if
-                there is a `loss`, or if `sgd.updates_during_backward`.
-            loss: replaces the task's loss.
-        """
+    def tile_size(self, payload: Payload, sgd: FusedSGD) -> int:
+        """Return how many clients take their steps together, with their weights in the cache."""
         num_clients = count_clients(payload)
-        block_size = self._block_size(payload, sgd, num_clients)
-        losses = torch.zeros(num_clients, device=self.learner.device)
-        viewed = None
-        for block, (inputs, labels, counts) in _batches_by_block(batches, block_size):
-            if block != viewed:  # Creating the views is a noticeable part of a small model's step.
-                viewed = block
-                block_payload = payload.at(block)
-                block_sgd = sgd.at(block)
-                block_loss = loss.at(block) if loss else None
-                loss_sums = losses[block]
-            backward = partial(
-                self.add_gradients,
-                payload=block_payload,
-                inputs=inputs,
-                labels=labels,
-                counts=counts,
-                chunk=chunk,
-                loss=block_loss,
-            )
-            loss_sums += block_sgd.step(block_payload, backward)
-        return losses
-
-    def _block_size(self, payload: Payload, sgd: FusedSGD, num_clients: int) -> int:
-        """Return how many of the clients take the steps of a window before the next ones start."""
         if self.together:
             tensors = *payload.trained.values(), *sgd.momentum_buffers.values()
             client_bytes = sum(value.nbytes for value in tensors) // num_clients
             return max(1, CACHE_BYTES // client_bytes)
         # The module `passes` has a pool of threads for backward passes. Several threads need
-        # several clients to work on. The results are the same for any block size.
+        # several clients to work on. The results are the same for any size.
         has_thread_pool = passes.thread_count != 1
         return num_clients if has_thread_pool else 1
+
+    def _gradients(
+        self, payload: Payload, batch: Batch, chunk: int, loss: GroupLoss | None
+    ) -> tuple[Payload, Tensor]:
+        grads = zero_gradients(payload)
+        losses = self.add_gradients(
+            totals=grads,
+            scales=dict.fromkeys(grads, 1.0),
+            payload=payload,
+            inputs=batch.inputs,
+            labels=batch.labels,
+            counts=batch.counts,
+            chunk=chunk,
+            loss=loss,
+        )
+        return grads, losses
 
     def add_gradients(
         self,
@@ -395,40 +373,6 @@ def runs_faster_alone(network: Network) -> bool:
 
 def _count_tuned_weights(network: Network) -> int:
     return sum(weight.numel() for weight in network._tuned_weights.values())
-
-
-def _batches_by_block(batches: Iterator[Batch], block_size: int) -> Iterator[tuple[slice, Batch]]:
-    """Yield a block's unfinished clients and their mini-batches, in the order of `sgd_steps`."""
-    for window in _windows(batches):
-        # The window's first step includes every client that participates in the window.
-        _, _, first_counts = window[0]
-        for first_client in range(0, len(first_counts), block_size):
-            for inputs, labels, counts in window:
-                block_counts = counts[first_client : first_client + block_size]
-                if not block_counts:  # All clients of the block have finished.
-                    break
-                # `inputs` concatenates the batches of all clients. With the counts [8, 8, 5, 4],
-                # the block of clients 2 and 3 has the samples 16:25.
-                start = sum(counts[:first_client])
-                samples = slice(start, start + sum(block_counts))
-                clients = slice(first_client, first_client + len(block_counts))
-                yield clients, (inputs[samples], labels[samples], block_counts)
-
-
-def _windows(batches: Iterator[Batch]) -> Iterator[list[Batch]]:
-    """Group consecutive mini-batches into lists of about `WINDOW_BYTES`."""
-    window: list[Batch] = []
-    window_bytes = 0
-    for batch in batches:
-        inputs, _, _ = batch
-        window.append(batch)
-        window_bytes += inputs.nbytes
-        if window_bytes >= WINDOW_BYTES:
-            yield window
-            window = []
-            window_bytes = 0
-    if window:
-        yield window
 
 
 def pass_batch(inputs: Tensor, labels: Tensor, group: list[BatchSlice]) -> tuple[Tensor, Tensor]:

@@ -87,7 +87,7 @@ class PerceptronPasses(DirectPasses):
             return None
         return cls(learner, flatten, layers)
 
-    def logits(self, payload: Payload, inputs: Tensor) -> Tensor:
+    def shared_logits(self, payload: Payload, inputs: Tensor) -> Tensor:
         """Run every client's model on one shared batch; return logits (clients, batch, …)."""
         num_clients = len(payload[self.layers[0].weight])
         block_size = max(MIN_BLOCK_SAMPLES, BLOCK_VALUES // inputs[0].numel())

@@ -1,16 +1,17 @@
 """Run and train several clients' copies of a module in one forward pass, with `torch.func.vmap`.
 
-`vmap_gradients` takes one training step for a `learner`, the `Stacked` object that trains the
-clients. It divides their mini-batches among passes, runs `_forward` for each, and adds up the
-gradients. `run_clients` is the forward pass itself, which evaluation uses too.
+`VmapPasses` is the general fast path, and the base class of the others. For a training step, it
+divides the clients' mini-batches among passes, runs `_forward` for each, and adds up the gradients.
+`run_clients` is the forward pass itself, which evaluation uses too.
 
 The clients' tensors come as a `payload`: a dict of parameters and buffers with one row per client.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
+from functools import partial
 from typing import Any
 
 import torch
@@ -22,101 +23,190 @@ from torch.overrides import TorchFunctionMode
 from fedscale.core.payload import DRAWS, Outputs, Payload
 from fedscale.models import passes
 from fedscale.models.client_axis import count_clients, stack_outputs, zero_gradients
+from fedscale.models.fast.grouped import GroupedKernels
+from fedscale.models.fast.kernels import Kernels
 from fedscale.models.full.dropout import ClientDropout, preserve_rng_state
 from fedscale.models.full.network import Network
 from fedscale.models.group_loss import GroupLoss
+from fedscale.models.learner import Batch
 from fedscale.models.passes import BatchSlice, gather_padded, to_device
 
+Dropout = Callable[[Tensor], ClientDropout]
+"""Returns the dropout of the client at a position, over which vmap may map."""
 
-def vmap_gradients(
-    learner: Any,
-    payload: Payload,
-    inputs: Tensor,
-    labels: Tensor,
-    counts: Sequence[int],
-    chunk: int,
-    *,
-    group_loss: GroupLoss | None = None,
-) -> tuple[Payload, Tensor]:
-    """Return each client's gradients and mean loss, and update the buffers and seeds in `payload`.
 
-    `inputs` and `labels` concatenate the clients' mini-batches, whose sizes are `counts`.
-    `group_loss` replaces the task's loss, and needs a `chunk` that holds a whole mini-batch.
+class VmapPasses:
+    """Computes the gradients and outputs of a model that has passed the inspection.
+
+    Attributes:
+        learner: the `Stacked` object that has chosen these passes.
+        network: holds the one `module` that all clients run, and calls it with given weights.
+        one_by_one: whether each client has its own forward passes, without vmap.
+        description: names the passes in `--dry-run`.
     """
-    # A group lists the batches of one pass, which has at most `chunk` samples. A larger batch
-    # is split over several passes or, with `uncut_batches`, runs whole in a pass of its own.
-    groups = list(passes.plan_training_passes(counts, chunk, learner.uncut_batches))
-    # If one pass holds all clients in order, nothing needs to be gathered or scattered.
-    has_all_clients = False
-    if len(groups) == 1:
-        clients = [batch_slice.client for batch_slice in groups[0]]
-        has_all_clients = clients == list(range(len(counts)))
-    # The generator is lazy, so the forward passes run inside the `with` block below.
-    forward_passes = (
-        _forward(
-            learner, payload, inputs, labels, counts, group, has_all_clients, group_loss=group_loss
+
+    plain_reason = ""
+
+    def __init__(self, learner: Any, *, one_by_one: bool = False, grouped: bool = False) -> None:
+        """With `grouped`, a CPU's convolutions for several clients use `GroupedKernels`."""
+        self.learner = learner
+        self.network: Network = learner.network
+        self.one_by_one = one_by_one
+        self._grouped = grouped
+        self.description = "grouped convolutions" if grouped else "vmap"
+        if one_by_one:
+            self.description = "faster CPU kernels"
+
+    def samples_per_pass(self, whole_batch: int = 0) -> int:
+        """Return the most samples of a training pass, but at least `whole_batch`."""
+        limit: int = self.learner._samples_per_pass()
+        return max(limit, whole_batch)
+
+    def gradients(
+        self,
+        payload: Payload,
+        inputs: Tensor,
+        labels: Tensor,
+        counts: Sequence[int],
+        chunk: int | None = None,
+        loss: GroupLoss | None = None,
+    ) -> tuple[Payload, Tensor]:
+        """Return each client's gradients and mean loss, and update its buffers and dropout seed.
+
+        `inputs` and `labels` concatenate the clients' mini-batches, whose sizes are `counts`.
+        `loss` replaces the task's loss. It may couple samples, so it gets whole mini-batches.
+        """
+        chunk = chunk or self.samples_per_pass(whole_batch=max(counts) if loss else 0)
+        return self._gradients(payload, Batch(inputs, labels, list(counts)), chunk, loss)
+
+    def _gradients(
+        self, payload: Payload, batch: Batch, chunk: int, loss: GroupLoss | None
+    ) -> tuple[Payload, Tensor]:
+        learner = self.learner
+        num_clients = len(batch.counts)
+        # A group lists the batches of one pass, which has at most `chunk` samples. A larger batch
+        # is split over several passes or, with `uncut_batches`, runs whole in a pass of its own.
+        groups = list(passes.plan_training_passes(batch.counts, chunk, learner.uncut_batches))
+        # If one pass holds all clients in order, nothing needs to be gathered or scattered.
+        has_all_clients = False
+        if len(groups) == 1:
+            clients = [batch_slice.client for batch_slice in groups[0]]
+            has_all_clients = clients == list(range(num_clients))
+        # The generator is lazy, so the forward passes run inside the `with` block below.
+        forward_passes = (
+            self._vmap_forward(payload, batch, group, has_all_clients, loss) for group in groups
         )
-        for group in groups
-    )
-    with preserve_rng_state(learner.device, needed=learner.random):  # for dropout
-        # Each result is (the indices of a pass's clients, their gradients, their losses).
-        results = passes.run_backward_passes(forward_passes, learner.device)
-        if has_all_clients:
-            ((_, grads, losses),) = results
-            grads = _writable(grads)
-        else:
-            grads = zero_gradients(payload)
-            losses = torch.zeros(len(counts), device=learner.device)
-            for index, pass_grads, loss in results:
-                for name, grad in pass_grads.items():
-                    grads[name].index_add_(0, index, grad)
-                losses.index_add_(0, index, loss)
-    # The entry `DRAWS` has each client's dropout seed, which must differ in the next step.
-    if DRAWS in payload:
-        payload[DRAWS] += 1
-    return grads, losses
+        with preserve_rng_state(learner.device, needed=learner.random):  # for dropout
+            # Each result is (the indices of a pass's clients, their gradients, their losses).
+            results = passes.run_backward_passes(forward_passes, learner.device)
+            if has_all_clients:
+                ((_, grads, losses),) = results
+                grads = _writable(grads)
+            else:
+                grads = zero_gradients(payload)
+                losses = torch.zeros(num_clients, device=learner.device)
+                for index, pass_grads, pass_losses in results:
+                    for name, grad in pass_grads.items():
+                        grads[name].index_add_(0, index, grad)
+                    losses.index_add_(0, index, pass_losses)
+        # The entry `DRAWS` has each client's dropout seed, which must differ in the next step.
+        if DRAWS in payload:
+            payload[DRAWS] += 1
+        return grads, losses
+
+    def _vmap_forward(
+        self,
+        payload: Payload,
+        batch: Batch,
+        group: list[BatchSlice],
+        has_all_clients: bool,
+        loss: GroupLoss | None,
+    ) -> tuple[Tensor, Payload, Tensor]:
+        """Run one training forward pass for a group of clients.
+
+        Return the clients' indices, the parameters to differentiate and the clients' losses.
+        `has_all_clients` says that the group consists of all of the payload's clients, in order.
+        """
+        learner = self.learner
+        clients = [batch_slice.client for batch_slice in group]
+        index = to_device(clients, learner.device)
+        params = payload.trained  # the trainable parameters, without buffers and other state
+        if not has_all_clients:
+            params = params.at(index)
+        params = Payload(
+            {name: value.detach().contiguous().requires_grad_() for name, value in params.items()}
+        )
+        buffers = learner.buffers(payload, index)  # copies, by their paths in the module
+        x, y = gather_padded(batch.inputs, batch.labels, group)  # Both are (clients, batch, …).
+        self.network.set_mode(training=True, batch=group[0].size)
+        logits = run_clients(
+            self.network,
+            params,
+            buffers,
+            learner.ready(x),
+            _seeded_dropout(learner._dropout_seeds(payload, group)),
+            one_by_one=self.one_by_one,
+            kernels=self._kernels(len(group)),
+        ).logits
+        # The forward pass has updated the copies in `buffers`, which are now written back.
+        for name, path in self.network._buffer_paths.items():
+            if name in payload:
+                payload[name][index] = buffers[path].to(payload[name].dtype)
+        batch_sizes = [batch.counts[client] for client in clients]
+        return index, params, learner._pass_losses(logits, y, group, batch_sizes, loss)
+
+    def _kernels(self, num_clients: int) -> TorchFunctionMode | None:
+        """Return the faster CPU operators for a call of `run_clients`, if the model has any."""
+        if self._grouped and num_clients > 1:
+            return GroupedKernels()
+        # `run_clients` uses no vmap for a single client, or if the clients run one after the other.
+        # `Kernels` has the faster operators for such a pass. It can also compute the gradients of
+        # given `weights`, but gets none here, so that any gradients are left to autograd.
+        if self._grouped or self.one_by_one:
+            return Kernels(weights={})
+        return None
+
+    def shared_logits(self, payload: Payload, inputs: Tensor) -> Tensor:
+        """Run every client's model in eval mode on one batch; return (clients, batch, classes)."""
+        learner = self.learner
+        num_clients = count_clients(payload)
+        self.network.set_mode(training=False, batch=len(inputs))
+        outputs = run_clients(
+            self.network,
+            payload.trained,
+            learner.buffers(payload, torch.arange(num_clients, device=learner.device)),
+            learner.ready(inputs),
+            dropout=None,
+            one_by_one=self.one_by_one,
+            shared=True,
+            kernels=self._kernels(num_clients),
+        )
+        return outputs.logits
+
+    def stacked_outputs(self, payload: Payload, inputs: Tensor, training: bool) -> Outputs:
+        """Run each client on its batch of `inputs`; the result is differentiable in `payload`."""
+        learner = self.learner
+        self.network.set_mode(training, inputs.shape[1])
+        buffers = learner.buffers(payload, torch.arange(len(inputs), device=learner.device))
+        dropout_seeds = payload[DRAWS].tolist() if training and learner.random else []
+        with preserve_rng_state(learner.device, needed=learner.random):
+            outputs = run_clients(
+                self.network,
+                payload.trained,
+                buffers,
+                learner.ready(inputs),
+                _seeded_dropout(dropout_seeds),
+                one_by_one=self.one_by_one,
+            )
+        # In training, the forward pass has updated the copies in `buffers`.
+        for name, path in self.network._buffer_paths.items():
+            if training and name in payload:
+                payload[name].copy_(buffers[path])
+        return Outputs(outputs.logits, outputs.features.flatten(2).float())
 
 
-def _forward(
-    learner: Any,
-    payload: Payload,
-    inputs: Tensor,
-    labels: Tensor,
-    counts: Sequence[int],
-    group: list[BatchSlice],
-    has_all_clients: bool,
-    *,
-    group_loss: GroupLoss | None,
-) -> tuple[Tensor, Payload, Tensor]:
-    """Run one training forward pass for a group of clients.
-
-    Return the clients' indices, the parameters to differentiate and the clients' losses.
-    `has_all_clients` says that the group consists of all of the payload's clients, in order.
-    """
-    network: Network = learner.network
-    clients = [batch_slice.client for batch_slice in group]
-    index = to_device(clients, learner.device)
-    params = payload.trained  # the trainable parameters, without buffers and other state
-    if not has_all_clients:
-        params = params.at(index)
-    params = Payload(
-        {name: value.detach().contiguous().requires_grad_() for name, value in params.items()}
-    )
-    buffers = learner.buffers(payload, index)  # copies, by their paths in the module
-    x, y = gather_padded(inputs, labels, group)  # Both are (clients, batch, …).
-    network.set_mode(training=True, batch=group[0].size)
-    dropout_seeds = learner._dropout_seeds(payload, group)
-    kernels = learner._kernels(len(group))  # faster CPU operators, or None
-    x = learner.ready(x)  # Resize and normalize images.
-    logits = run_clients(
-        network, params, buffers, x, dropout_seeds, one_by_one=learner.one_by_one, kernels=kernels
-    ).logits
-    # The forward pass has updated the copies in `buffers`, which are now written back.
-    for name, path in network._buffer_paths.items():
-        if name in payload:
-            payload[name][index] = buffers[path].to(payload[name].dtype)
-    batch_sizes = [counts[client] for client in clients]
-    return index, params, learner._pass_losses(logits, y, group, batch_sizes, group_loss)
+def _seeded_dropout(seeds: Sequence[int]) -> Dropout | None:
+    return partial(ClientDropout, seeds) if seeds else None
 
 
 def run_clients(
@@ -124,7 +214,7 @@ def run_clients(
     params: Mapping[str, Tensor],
     buffers: Mapping[str, Tensor],
     x: Tensor,
-    dropout_seeds: Sequence[int],
+    dropout: Dropout | None,
     *,
     one_by_one: bool,
     shared: bool = False,
@@ -133,15 +223,15 @@ def run_clients(
     """Run every client's model on `x` and return the stacked logits and features.
 
     `x` has one batch per client or, if `shared` is true, a single batch for all clients.
-    `dropout_seeds` is empty if no masks are drawn. `kernels` replaces PyTorch's operators during
+    `dropout` is None if no masks are drawn. `kernels` replaces PyTorch's operators during
     the pass. With `one_by_one`, the clients run one after the other, without vmap.
     """
 
     def forward(
         params: dict[str, Tensor], buffers: dict[str, Tensor], x: Tensor, position: Tensor
     ) -> Outputs:
-        """Run one client's model; `position` is the index of its seed in `dropout_seeds`."""
-        with ClientDropout(dropout_seeds, position) if dropout_seeds else nullcontext():
+        """Run one client's model; `position` is its row in `params`."""
+        with dropout(position) if dropout else nullcontext():
             return network.call(params, buffers, x, kernels)
 
     num_clients = count_clients(params)

@@ -35,6 +35,8 @@ from fedscale.models.problem import Problem
 from fedscale.models.tf32 import preserved_precisions
 
 if TYPE_CHECKING:
+    from fedscale.data.catalogue import Dataset
+    from fedscale.models.full.preprocessing import InputTransform
     from fedscale.models.learner import Learner
 
 
@@ -59,6 +61,8 @@ class ModuleBackbone(Backbone):
     """
     alone: ClassVar[bool] = False
     """Whether the learner must take the plain path, even if a fast path could run the model."""
+    _body_prefix: ClassVar[str] = "body."
+    """The prefix under which clients store the parameters outside the output layer."""
 
     train: Literal["all", "head", "lora"] = "all"
     """Which parameters to train: all of them, the output layer, or that layer and LoRA adapters."""
@@ -156,6 +160,12 @@ class ModuleBackbone(Backbone):
         # The model of this base class takes no arguments, so any argument is an error.
         check_arguments(arguments, known=(), model=self.display_name)
         return self
+
+    def _input_transform(self, dataset: Dataset, grey: bool) -> InputTransform:
+        """Return the preprocessing of a dataset, before `prepare` adapts it to the model."""
+        from fedscale.models.full.preprocessing import InputTransform
+
+        return InputTransform.of(dataset, grey=grey and not self.coloured)
 
     def prepare(self) -> dict[str, Any]:
         """Return the image `size`, `mean` and `std` that this model requires, as a dictionary.

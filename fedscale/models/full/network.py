@@ -144,6 +144,7 @@ class Network:
         mask_shape: tuple[int, ...] = (),
         unpack: Callable[[Tensor], Any] = lambda x: x,
         stateless: bool = False,
+        body_prefix: str = "body.",
     ) -> None:
         """Run the model on the batch `x` to find its output layer and each client's tensors.
 
@@ -157,6 +158,7 @@ class Network:
             mask_shape: (H, W) for segmentation, and otherwise ().
             unpack: converts a stored batch to the model's input or inputs.
             stateless: declares that a forward pass changes nothing but normalization statistics.
+            body_prefix: starts the names of the parameters outside the output layer.
 
         Raises:
             UnsupportedModelError: the module does not support this kind of training.
@@ -198,7 +200,7 @@ class Network:
             )
         self._canonical_paths = canonical_paths(module)
         self._parameter_slots = parameter_slots(module, self._canonical_paths)
-        self._assign_parameters()
+        self._assign_parameters(body_prefix)
         self._initialize_lora_attributes()
 
         # The last trial pass runs in training mode.
@@ -280,7 +282,7 @@ class Network:
             call_model(self.module, self.inputs(x.clone()))
             return rng_state(x.device)
 
-    def _assign_parameters(self) -> None:
+    def _assign_parameters(self, body_prefix: str) -> None:
         """Decide which parameters clients train or adapt, and name their payload entries.
 
         For a model with a hidden layer `fc1` and the head `fc2`, a client's payload has:
@@ -303,7 +305,7 @@ class Network:
             if self._head_path is not None and path.startswith(head_prefix):
                 head_paths[f"head.{path.removeprefix(head_prefix)}"] = path
             elif self.train == "all" or belongs_to(path, self._other_classifiers):
-                body_paths[f"body.{path}"] = path
+                body_paths[body_prefix + path] = path
             elif self.train == "lora" and parameter.ndim > 1 and path.endswith("weight"):
                 self._lora_prefixes[path] = f"lora.{path}"
         self._trained_paths = body_paths | head_paths

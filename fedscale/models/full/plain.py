@@ -1,4 +1,4 @@
-"""The plain path of the built-in CNN and of every model that `Stacked` trains.
+"""The plain path of every model that `Stacked` trains.
 
 A learner is the object that trains many clients' copies of a model, and `Stacked` is the learner
 that accepts any `nn.Module`. If a learner cannot run several clients at once, it uses the plain
@@ -6,7 +6,7 @@ path, which runs one client at a time on an ordinary module.
 
 The base class `PlainPath` implements that loop. It gets a module from `build`, and copies a
 client's tensors into it. For each batch, it then calls `set_mode`, `forward` for the logits, and
-`summed_loss` for the loss. The two subclasses here supply those steps for their models.
+`summed_loss` for the loss. The subclass here supplies those steps.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedscale.models.builtin.convnet import ConvNet
 from fedscale.models.client_module import ClientModule
 from fedscale.models.fast import layers
 from fedscale.models.full.dropout import preserve_rng_state
@@ -24,24 +23,6 @@ from fedscale.models.full.lora_layers import add_adapters, tensor_paths
 from fedscale.models.full.network import Network, batch_norm_modes
 from fedscale.models.plain_path import PlainPath
 from fedscale.models.state import reachable
-
-
-class ConvNetPath(PlainPath):
-    """Runs the built-in CNN as a module of `nn.Conv2d` layers."""
-
-    def __init__(self, learner: Any) -> None:
-        # The base class needs a map from the name of each client tensor to its path in the module.
-        # For the CNN, the names are the keys of `learner.shapes`, and each equals its path.
-        super().__init__(learner, {name: name for name in learner.shapes})
-
-    def build(self) -> nn.Module:
-        """Return a new module on the learner's device."""
-        learner = self.learner
-        with preserve_rng_state(learner.device):
-            # `half` enables bfloat16 autocast, and `fast=False` keeps PyTorch's default memory
-            # format instead of channels-last.
-            module = ConvNet(learner.shapes, learner.half, fast=False)
-        return module.to(learner.device, learner.dtype)
 
 
 def _client_tensor_paths(network: Network) -> dict[str, str]:
@@ -65,7 +46,11 @@ def _client_tensor_paths(network: Network) -> dict[str, str]:
 class NetworkPath(PlainPath):
     """Runs the module that the backbone's factory builds, with LoRA adapters if the run has any."""
 
-    def __init__(self, learner: Any) -> None:
+    one_by_one = True
+
+    def __init__(self, learner: Any, reason: str = "") -> None:
+        """Serve `learner`, which cannot take a fast path for the given reason."""
+        self.plain_reason = reason
         # The network describes which tensors each client has for itself. Its `module` is the
         # learner's own instance of the model, and holds the frozen tensors that all clients share.
         self.network: Network = learner.network

@@ -39,6 +39,7 @@ class InputTransform:
         learned: the image width used in pretraining; 0 if the model is not pretrained.
         layout: how a row holds the inputs of a model that has several; otherwise None.
         mean_image: the pixels (channels, height, width) to subtract instead of `mean`, or None.
+        averages_channels: whether the only channel is the mean of all three, and not the first.
     """
 
     shape: tuple[int, ...]
@@ -50,6 +51,7 @@ class InputTransform:
     learned: int = 0
     layout: InputLayout | None = None
     mean_image: Tensor | None = field(default=None, compare=False)
+    averages_channels: bool = False
 
     @staticmethod
     def of(dataset: Dataset, grey: bool) -> InputTransform:
@@ -93,9 +95,12 @@ class InputTransform:
         if not self.has_images:
             kind = torch.float32 if array.dtype.kind == "f" else torch.int64
             return torch.tensor(array, dtype=kind, device=device)
+        size = (self.shape[1], self.shape[2])
+        if self.averages_channels:
+            grey = torch.from_numpy(array.mean(3, dtype=np.float32))[:, None]
+            return self._normalized(resize_images(grey, size, "bilinear", device))
         channels = array[..., : self.shape[0]].transpose(0, 3, 1, 2)
         x = torch.from_numpy(np.array(channels, order="C"))
-        size = (self.shape[1], self.shape[2])
         if self.mixed or x.shape[-2:] != size or x.dtype != torch.uint8:
             return self._normalized(resize_images(x, size, "bilinear", device))
         return x.to(device)

@@ -3,15 +3,16 @@
 The plain path runs an ordinary module for one client at a time, and works for every model. A model
 that has only known layers and operations takes one of the fast paths instead:
 
-- In `vmap_gradients`, several clients share a forward pass under `torch.func.vmap`. On a CPU,
+- In `VmapPasses`, several clients share a forward pass under `torch.func.vmap`. On a CPU,
   `GroupedKernels` replaces the convolutions with faster ones.
 - `DirectPasses` trains without vmap, which is faster on a CPU for all but the smallest models.
+- `CompiledPasses` takes the place of either one with `compile=true`.
 
 If only the output layer (the head) is trained, a fast path may also use feature caching: the frozen
 layers run once per sample, and their outputs are then the inputs of training.
 
-The constructor of `Stacked` chooses the path once, and `gradients`, `logits` and `outputs` dispatch
-to it. The class has six sections: setup, inputs and initial weights, training, evaluation, the
+The constructor of `Stacked` chooses the path once, and `gradients`, `logits` and `outputs` call
+it. The class has six sections: setup, inputs and initial weights, training, evaluation, the
 sizes of passes, and conversion to ordinary modules.
 """
 
@@ -20,30 +21,24 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Literal, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol
 
 import numpy as np
 import torch
 from torch import Tensor
-from torch.overrides import TorchFunctionMode
 
 from fedscale.core import seeds
 from fedscale.core.containers.slicing import batch_slices
 from fedscale.core.part import RunSettings, has_custom_hook, overrides_hook
-from fedscale.core.payload import DRAWS, Outputs, Payload
+from fedscale.core.payload import BUFFERS, DRAWS, Outputs, Payload
 from fedscale.models import passes
 from fedscale.models.base import plain_path_reason
-from fedscale.models.client_axis import count_clients, zero_gradients
 from fedscale.models.fast import choice, operators
 from fedscale.models.fast.compiled import CompiledPasses
 from fedscale.models.fast.direct import DirectPasses, runs_faster_alone
-from fedscale.models.fast.fused_sgd import FusedSGD
-from fedscale.models.fast.grouped import GroupedKernels
-from fedscale.models.fast.kernels import Kernels
 from fedscale.models.fast.perceptron import PerceptronPasses
-from fedscale.models.fast.vmap import run_clients, vmap_gradients
+from fedscale.models.fast.vmap import VmapPasses
 from fedscale.models.full.closed_form import check_closed_form
-from fedscale.models.full.dropout import preserve_rng_state
 from fedscale.models.full.errors import UnsupportedModelError
 from fedscale.models.full.modules import StackedModules
 from fedscale.models.full.network import Network
@@ -57,7 +52,7 @@ from fedscale.models.inspection.inspection import Findings, inspect_model
 from fedscale.models.inspection.probing import ModelProbe
 from fedscale.models.inspection.tracer import UnknownModelError
 from fedscale.models.language.full import Encoder
-from fedscale.models.learner import Batch, Learner
+from fedscale.models.learner import Learner
 from fedscale.models.lora import LoRA
 from fedscale.models.memory import pass_size
 from fedscale.models.passes import CLIENTS_PER_PASS, UNLIMITED_AHEAD, BatchSlice
@@ -71,12 +66,6 @@ if TYPE_CHECKING:
 
 CHUNK_VALUES = {"cpu": 2**22, "cuda": 2**28}
 """Maximum activations per forward pass: 16 MB on a CPU and 1 GB on the reference GPU."""
-
-SINGLE_CLIENT_VALUES = 2**24
-"""Maximum activations per training pass on a CPU if clients train one at a time: 64 MB."""
-
-ACTIVATIONS_PER_WEIGHT = 4
-"""A large model raises that limit, because each pass reorders all weights and their gradients."""
 
 EVALUATED_LAYER_VALUES = 2**20
 """Activations of a convolutional network's largest layer per evaluation pass on a CPU."""
@@ -110,7 +99,7 @@ class Stacked(Learner):
         _input_transform: preprocesses the samples in two stages. Its `inputs` makes the tensor that
             a worker caches, and `ready` resizes and normalizes a batch before the forward pass.
         notes: warnings about the model, which are stored with the run.
-        one_by_one: whether each client has its own forward passes.
+        _path: computes the gradients and outputs, on the plain path or on a fast one.
         uncut_batches: whether samples interact, so that batches cannot be split or padded.
         random: whether the model may draw random numbers during training.
         copyable: whether a deep copy of the model equals a model that its factory builds.
@@ -122,21 +111,7 @@ class Stacked(Learner):
     # use the same module, so they must run one after the other.
     ahead = 0
 
-    # A model trains in one of six ways, which the constructor records in these attributes:
-    #
-    #   way of training                     plain_reason  _direct  _uses_grouped_kernels  one_by_one
-    #   the plain path                      a reason      None     unused                 True
-    #   vmap                                ""            None     False                  False
-    #   vmap with faster CPU convolutions   ""            None     True                   False
-    #   no vmap, batched linear layers      ""            set      False                  False
-    #   no vmap, one client after another   ""            set      False                  True
-    #   the same with LoRA                  ""            None     False                  True
-    plain_reason = ""  # Why the model takes the plain path.
-    _direct: DirectPasses | None = None  # The object that computes gradients without vmap.
-    _uses_grouped_kernels = False
-    # With the setting `compile=true`, a worker later stores compiled passes here. They have the
-    # same methods as `_direct`, and take over the training on any fast path.
-    _compiled: DirectPasses | None = None
+    _path: NetworkPath | VmapPasses
 
     def __init__(
         self,
@@ -173,8 +148,7 @@ class Stacked(Learner):
         # The output shape of a sample is (classes,), or (classes, height, width) in segmentation.
         self.classes: int
         self.classes, *mask_shape = run.task.output_shape(dataset)
-        self._input_transform = InputTransform.of(dataset, grey=grey and not part.coloured)
-        self.one_by_one = False
+        self._input_transform = part._input_transform(dataset, grey)
         self.uncut_batches = False
         self.random = False
         self._chosen_operators: dict[tuple[int, bool], operators.Replacements] = {}
@@ -309,6 +283,7 @@ class Stacked(Learner):
             mask_shape=mask_shape,
             unpack=self._input_transform.unpack,
             stateless=self._backbone.pure,
+            body_prefix=self._backbone._body_prefix,
         )
         is_shortened = x.shape != full_length.shape
         if is_shortened:  # The size of a pass depends on the activations of full-length texts.
@@ -352,9 +327,10 @@ class Stacked(Learner):
         if findings.modifies_input:
             network._modifies_input = True
         self.random = findings.dropout or bool(network.lora.dropout)
-        self._use_direct_passes_or_vmap(DirectPasses.choose(self, findings))
+        self._path = self._fastest_passes(findings)
         if not self.one_by_one:  # Clients that share passes need a model that works under vmap.
-            failure = ModelProbe(self, cached=trial, x=trial).vmap_failure()
+            probe = ModelProbe(self, cached=trial, x=trial)
+            failure = probe.vmap_failure(not isinstance(self._path, DirectPasses))
             if failure:
                 raise UnknownModelError(f"vmap fails: {failure}")
         return trial
@@ -383,33 +359,24 @@ class Stacked(Learner):
             features = network.deepen(x)
         return findings, features
 
-    def _use_direct_passes_or_vmap(self, direct: DirectPasses | None) -> None:
-        """Train with `direct`, or with vmap if no direct passes are faster for this model."""
-        self._direct = direct
-        if direct is None:
-            network = self.network
-            if self.device.type != "cpu":
-                return
-            if network._lora_prefixes:
-                # `DirectPasses` has no adapters, but `vmap_gradients` can loop over the clients.
-                self.one_by_one = bool(network.convolutions) and runs_faster_alone(network)
-            else:
-                self._uses_grouped_kernels = bool(network.convolutions)
-            return
-        # `direct.together` says that several clients share a forward pass, in which each trained
-        # layer is a batched matrix product. This requires that all trained layers are linear. If
-        # the flag is false, the clients run one after the other.
-        self.one_by_one = not direct.together
-        if direct.together and not self.network._uses_bfloat16:
-            # `PerceptronPasses` is a subclass of `DirectPasses` that computes the same results
-            # faster. `of` returns None unless the model is a plain multilayer perceptron.
-            self._direct = PerceptronPasses.of(self) or direct
+    def _fastest_passes(self, findings: Findings) -> VmapPasses:
+        """Return the fast path that suits the device and the inspected model."""
+        network = self.network
+        if self.device.type != "cpu":
+            return VmapPasses(self)
+        if direct := DirectPasses.choose(self, findings):
+            # `of` returns None unless the model is a plain multilayer perceptron.
+            may_be_perceptron = direct.together and not network._uses_bfloat16
+            return (PerceptronPasses.of(self) if may_be_perceptron else None) or direct
+        has_convolutions = bool(network.convolutions)
+        if network._lora_prefixes:
+            # `DirectPasses` has no adapters, but `VmapPasses` can loop over the clients.
+            return VmapPasses(self, one_by_one=has_convolutions and runs_faster_alone(network))
+        return VmapPasses(self, grouped=has_convolutions)
 
     def _choose_plain_path(self, reason: str, half: bool) -> None:
         """Undo what `_choose_fast_path` has set up, and assume nothing about the model."""
-        self.plain_reason = reason
-        self._direct = None
-        self.one_by_one = True
+        self._path = NetworkPath(self, reason)
         self.random = True
         self.network._caches_features = False
         self.network._modifies_input = True
@@ -447,14 +414,24 @@ class Stacked(Learner):
         return self._backbone.pure or not self.plain_reason
 
     @property
+    def plain_reason(self) -> str:
+        """Why the model takes the plain path, or "" if it does not."""
+        return self._path.plain_reason
+
+    @property
+    def one_by_one(self) -> bool:
+        """Whether each client has its own forward passes."""
+        return self._path.one_by_one
+
+    @property
     def _plain(self) -> PlainPath | None:
         """The plain path or None, which the training loop and `Learner.evaluate` also read."""
-        return self._network_path if self.plain_reason else None
+        return self._path if isinstance(self._path, NetworkPath) else None
 
     @cached_property
     def _network_path(self) -> NetworkPath:
-        """The plain path, which is created once because it keeps modules for reuse."""
-        return NetworkPath(self)
+        """The ordinary modules with which DP-SGD computes per-sample gradients on any path."""
+        return self._path if isinstance(self._path, NetworkPath) else NetworkPath(self)
 
     @property
     def _may_replace_kernels(self) -> bool:
@@ -471,7 +448,7 @@ class Stacked(Learner):
     def _operators_for_all_layers(
         self, batch_size: int, *, in_hook: bool = False
     ) -> operators.Replacements:
-        if not self._may_replace_kernels or self._compiled:
+        if not self._may_replace_kernels or isinstance(self._path, CompiledPasses):
             return operators.NONE
         key = batch_size, in_hook
         if key not in self._chosen_operators:
@@ -486,13 +463,9 @@ class Stacked(Learner):
 
     def _describe_path(self) -> str:
         """Return how clients are trained and why, which `--dry-run` prints."""
-        if self.plain_reason:
+        if isinstance(self._path, NetworkPath):
             return f"plain module ({self.plain_reason})"
-        how = "grouped convolutions" if self._uses_grouped_kernels else "vmap"
-        if self.one_by_one:
-            how = "faster CPU kernels"
-        elif self._direct:
-            how = "batched linear layers"
+        how = self._path.description
         if self.network._caches_features:
             return f"fast path with cached features and {how} (the frozen layers are stateless)"
         return f"fast path with {how} (it has no hooks, and only known layers and operations)"
@@ -591,76 +564,25 @@ class Stacked(Learner):
         whose sizes are `counts`. `chunk` limits the samples per forward pass. `pad` belongs to the
         interface `Learner`, and has no effect here.
         """
-        if self._plain:
-            return self._plain.gradients(payload, inputs, labels, counts, chunk)
-        chunk = chunk or self._samples_per_training_pass()
-        direct = self._compiled or self._direct
-        if direct is None:
-            return vmap_gradients(self, payload, inputs, labels, counts, chunk)
-        grads = zero_gradients(payload)
-        # This adds each gradient, multiplied by its entry in `scales`, to `totals` in place.
-        losses = direct.add_gradients(
-            totals=grads,
-            scales=dict.fromkeys(grads, 1.0),
-            payload=payload,
-            inputs=inputs,
-            labels=labels,
-            counts=counts,
-            chunk=chunk,
-        )
-        return grads, losses
-
-    def _group_loss_gradients(
-        self, payload: Payload, batch: Batch, loss: GroupLoss
-    ) -> tuple[Payload, Tensor] | None:
-        """Differentiate `loss` in the passes that `gradients` uses, if these run under vmap."""
-        if self._plain or self._direct:
-            return None
-        _, _, counts = batch
-        chunk = max(self._samples_per_training_pass(), *counts)
-        return vmap_gradients(self, payload, *batch, chunk, group_loss=loss)
-
-    def _sgd_steps(
-        self,
-        payload: Payload,
-        batches: Iterator[Batch],
-        sgd: FusedSGD,
-        width: int,
-        loss: GroupLoss | None = None,
-    ) -> Tensor | None:
-        """Take SGD steps that are fused with the backward pass; return the sums of the losses.
-
-        Return None, without any step, if this shortcut does not apply.
-        """
-        direct = self._compiled or self._direct
-        if direct is None:
-            return None
-        chunk = self._samples_per_training_pass()
-        if loss:  # It may couple the samples of a batch.
-            chunk = max(chunk, width)
-        splits_batches = width > chunk and not self.uncut_batches
-        if splits_batches and sgd.updates_during_backward:
-            return None
-        if not all(buffer.is_contiguous() for buffer in sgd.momentum_buffers.values()):
-            return None  # The backward pass views each buffer as a matrix.
-        return direct.sgd_steps(payload, batches, sgd, chunk, loss)
+        return self._path.gradients(payload, inputs, labels, counts, chunk)
 
     def _compile(self, batch_size: int) -> str:
         """Use `torch.compile` for training batches of this size, or stop using it for size 0.
 
         A worker calls this before training. Return why the model cannot be compiled, or "".
         """
-        self._compiled = None
+        if isinstance(self._path, CompiledPasses):
+            self._path = self._path.uncompiled
         if not batch_size:
             return ""
-        if self.plain_reason:
+        if isinstance(self._path, NetworkPath):
             return f"it needs the plain path: {self.plain_reason}"
         if not self.uncut_batches:
-            batch_size = min(batch_size, self._samples_per_training_pass())
-        compiled = CompiledPasses(self, batch_size)
+            batch_size = min(batch_size, self._path.samples_per_pass())
+        compiled = CompiledPasses(self._path, batch_size)
         obstacle = compiled.obstacle()
         if not obstacle:
-            self._compiled = compiled
+            self._path = compiled
         return obstacle
 
     def _dropout_seeds(self, payload: Payload, group: Sequence[BatchSlice]) -> list[int]:
@@ -698,29 +620,18 @@ class Stacked(Learner):
 
         The result also includes any updates that LoRA aggregation added to the frozen weights.
         """
+        stored = payload.only(BUFFERS).at(who)
         # The forward pass looks up a LoRA residual by its adapter's prefix, such as
         # "lora.fc.weight", and an ordinary buffer by its path, such as "bn.running_mean".
         residuals = self.network._residual_prefixes.items()
-        buffers = {prefix: payload[name][who] for name, prefix in residuals if name in payload}
+        buffers = {prefix: stored[name] for name, prefix in residuals if name in stored}
         for name, path in self.network._buffer_paths.items():
             default = tensor_at(self.network.module, path)
-            if name in payload:
-                value = payload[name][who]
+            if name in stored:
+                buffers[path] = stored[name].to(default.dtype)
             else:  # Every client uses the module's own buffer.
-                value = default.expand(len(who), *default.shape)
-            buffers[path] = value.to(default.dtype, copy=True)
+                buffers[path] = default.expand(len(who), *default.shape).clone()
         return buffers
-
-    def _kernels(self, num_clients: int) -> TorchFunctionMode | None:
-        """Return the faster CPU operators for a call of `run_clients`, if the model has any."""
-        if self._uses_grouped_kernels and num_clients > 1:
-            return GroupedKernels()
-        # `run_clients` uses no vmap for a single client, or if the clients run one after the other.
-        # `Kernels` has the faster operators for such a pass. It can also compute the gradients of
-        # given `weights`, but gets none here, so that any gradients are left to autograd.
-        if self._uses_grouped_kernels or self.one_by_one:
-            return Kernels(weights={})
-        return None
 
     # Evaluation, and the outputs for custom losses.
 
@@ -730,27 +641,7 @@ class Stacked(Learner):
 
         `payload` holds the clients' stacked weights. Return logits (clients, batch, classes).
         """
-        num_clients = count_clients(payload)
-        if self._plain:
-            batches = [inputs] * num_clients
-            return self._plain.stacked_outputs(payload, batches, training=False).logits
-        if isinstance(self._direct, PerceptronPasses):
-            return self._direct.logits(payload, inputs)
-        self.network.set_mode(training=False, batch=len(inputs))
-        x = self.ready(inputs)
-        buffers = self.buffers(payload, torch.arange(num_clients, device=self.device))
-        kernels = self._kernels(num_clients)
-        outputs = run_clients(
-            self.network,
-            payload.trained,
-            buffers,
-            x,
-            dropout_seeds=[],
-            one_by_one=self.one_by_one,
-            shared=True,
-            kernels=kernels,
-        )
-        return outputs.logits
+        return self._path.shared_logits(payload, inputs)
 
     def outputs(self, payload: Payload, inputs: Tensor, training: bool = False) -> Outputs:
         """Run each client's model on its own batch; return logits and output-layer inputs.
@@ -758,25 +649,7 @@ class Stacked(Learner):
         `payload` has the clients' stacked parameters and buffers, and `inputs` is (clients, batch,
         …).
         """
-        if self._plain:
-            return self._plain.stacked_outputs(payload, inputs.unbind(), training)
-        self.network.set_mode(training, inputs.shape[1])
-        buffers = self.buffers(payload, torch.arange(len(inputs), device=self.device))
-        dropout_seeds = payload[DRAWS].tolist() if training and self.random else []
-        with preserve_rng_state(self.device, needed=self.random):
-            outputs = run_clients(
-                self.network,
-                payload.trained,
-                buffers,
-                self.ready(inputs),
-                dropout_seeds,
-                one_by_one=self.one_by_one,
-            )
-        # In training, the forward pass has updated the copies in `buffers`.
-        for name, path in self.network._buffer_paths.items():
-            if training and name in payload:
-                payload[name].copy_(buffers[path])
-        return Outputs(outputs.logits, outputs.features.flatten(2).float())
+        return self._path.stacked_outputs(payload, inputs, training)
 
     def features(
         self, payload: Payload, inputs: Tensor, client: int
@@ -846,15 +719,6 @@ class Stacked(Learner):
         values_per_client = num_weights + batch.numel() + len(batch) * activations_per_sample
         values_per_pass = self._samples_per_pass() * activations_per_sample
         return max(default_clients, values_per_pass // values_per_client)
-
-    def _samples_per_training_pass(self) -> int:
-        """Return the largest number of samples in one forward pass of training."""
-        # Direct passes for one client at a time can be larger. A model with dropout keeps the
-        # common size, because its masks depend on where a batch is split.
-        if self._direct and self.one_by_one and not self.random:
-            limit = max(SINGLE_CLIENT_VALUES, ACTIVATIONS_PER_WEIGHT * self._num_weights)
-            return max(1, limit // self.network._activations_per_sample)
-        return self._samples_per_pass()
 
     def _samples_per_pass(self) -> int:
         """Return how many samples' activations fit into one forward pass on this device."""
@@ -947,8 +811,18 @@ class Stacked(Learner):
         return StackedModules(self)
 
 
+def fast_passes(learner: object) -> VmapPasses | None:
+    """Return a learner's fast path, unless it has none or has replaced the method `gradients`."""
+    if not isinstance(learner, Stacked) or not isinstance(learner._path, VmapPasses):
+        return None
+    is_replaced = "gradients" in vars(learner) or type(learner).gradients is not Stacked.gradients
+    return None if is_replaced else learner._path
+
+
 class ModelSource(Protocol):
     """The methods and settings that a backbone component provides to build a trainable model."""
+
+    _body_prefix: ClassVar[str]
 
     @property
     def train(self) -> str:
@@ -957,10 +831,6 @@ class ModelSource(Protocol):
     @property
     def rank(self) -> int:
         """The rank of the LoRA adapters."""
-
-    @property
-    def coloured(self) -> bool:
-        """Whether grayscale images are expanded to three channels."""
 
     @property
     def pure(self) -> bool:
@@ -977,6 +847,9 @@ class ModelSource(Protocol):
     @property
     def as_setting(self) -> str:
         """The setting that selects the model, such as "backbone.name=mlp"."""
+
+    def _input_transform(self, dataset: Dataset, grey: bool) -> InputTransform:
+        """Return the preprocessing of a dataset, before `prepare` adapts it to the model."""
 
     def prepare(self) -> dict[str, Any]:
         """Return the image size and normalization that the model requires."""

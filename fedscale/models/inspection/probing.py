@@ -127,16 +127,16 @@ class ModelProbe:
         if not losses.isfinite().all():
             raise _not_finite()
 
-    def vmap_failure(self) -> str:
-        """Return the error that PyTorch raises for a step under vmap, or "" if it raises none."""
+    def vmap_failure(self, trains_with_vmap: bool) -> str:
+        """Return the error that PyTorch raises under vmap, or "" if it raises none.
+
+        Without `trains_with_vmap`, only the evaluation is tested.
+        """
         learner = self.learner
         labels = self._trial_labels()
         # The entry `DRAWS` holds each client's dropout seed; any two seeds will do.
         payload = self.payload | {DRAWS: torch.tensor([1, 2])}
         try:
-            # For some models, the learner has a faster way than vmap to compute gradients, which it
-            # stores in `_direct`. Only the evaluation is tested for such a model.
-            trains_with_vmap = not learner._direct
             if trains_with_vmap:
                 # The two clients' batches are concatenated. The second is the first in reverse.
                 inputs = torch.cat([self.cached, self.cached.flip(0)])

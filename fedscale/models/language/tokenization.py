@@ -438,6 +438,7 @@ def _split_from_sequences(sources: Split, sequences: Sequence[np.ndarray], lengt
         sources.clients,
         _validates=sources._validates,
         _groups=sources._groups,
+        _sampling=sources._sampling,
     )
 
 

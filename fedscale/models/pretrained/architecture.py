@@ -1,4 +1,7 @@
-"""What a pretrained vision model consists of, read from copies that have no weights."""
+"""What a pretrained vision model consists of, read from copies that have no weights.
+
+timm's models differ too much for rules based on names, so each model is probed.
+"""
 
 from __future__ import annotations
 

@@ -341,7 +341,8 @@ def _metadata(repo: str, name: str) -> Any:
 
     repo_id, revision = split_revision(repo)
     try:
-        return get_hf_file_metadata(hf_hub_url(repo_id, name, revision=revision), timeout=10)
+        url = hf_hub_url(repo_id, name, revision=revision)
+        return get_hf_file_metadata(url, timeout=10, retry_on_errors=True)
     except Exception as error:
         raise _translate_error(error, repo, name) from None
 

@@ -38,7 +38,7 @@ from fedscale.models.learner import Learner
 from fedscale.models.memory import pass_size
 from fedscale.models.passes import parallel_map, plan_evaluation_passes
 from fedscale.models.prompted.fast import FastPrompted
-from fedscale.models.prompted.modules import PromptModules
+from fedscale.models.prompted.modules import AuxiliaryLoss, PromptModules
 from fedscale.models.prompted.padding import padded_indices
 from fedscale.models.prompted.pool import majority_vote, select_prompts
 from fedscale.tasks.base import Task, padding_label
@@ -241,13 +241,28 @@ class PromptLearner(Learner):
         `payload` holds the clients' stacked parameters. `inputs` and both results have the leading
         axes (clients, batch). `training` matters only for batchwise prompt selection.
         """
+        outputs, _ = self._outputs_and_similarity(payload, inputs, training)
+        return outputs
+
+    def _training_logits(self, payload: Payload, inputs: Tensor) -> Tensor:
+        """Return the logits, whose backward pass includes the loss term of a prompt pool."""
+        outputs, similarity = self._outputs_and_similarity(payload, inputs, training=True)
+        if similarity is None:
+            return outputs.logits
+        pool_loss = -self.pull * similarity.sum() / inputs.shape[1]
+        logits: Tensor = AuxiliaryLoss.apply(outputs.logits, pool_loss)
+        return logits
+
+    def _outputs_and_similarity(
+        self, payload: Payload, inputs: Tensor, training: bool
+    ) -> tuple[Outputs, Tensor | None]:
         prompt_counts = payload[PROMPT_COUNTS].tolist() if PROMPT_COUNTS in payload else None
         counts = [inputs.shape[1]] * len(inputs)
         x = inputs.flatten(0, 1)
         allowed = self._selectable(x, payload, counts, training)
-        features, _ = self._features(x, payload["prompts"], counts, prompt_counts, allowed)
+        features, similarity = self._features(x, payload["prompts"], counts, prompt_counts, allowed)
         features = features.unflatten(0, inputs.shape[:2])
-        return Outputs(apply_heads(payload, features), features)
+        return Outputs(apply_heads(payload, features), features), similarity
 
     @torch.no_grad()
     def _selectable(

@@ -39,15 +39,17 @@ def resize_prompts(module: Any, state: Mapping[str, Tensor], prefix: str, *_: An
         )
 
 
-class _AuxiliaryLoss(torch.autograd.Function):
+class AuxiliaryLoss(torch.autograd.Function):
     """Returns its first input, and adds the second to whichever loss is backpropagated."""
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, loss: Tensor) -> Tensor:
+        """Return a copy of `x`."""
         return x.clone()
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the gradients of `x` and `loss`."""
         if torch.is_grad_enabled():  # A later pass through this graph would add `loss` again.
             raise RuntimeError(
                 "the loss of a prompt pool has no second derivatives; remove create_graph=True, or "
@@ -115,7 +117,7 @@ class PromptedModel(nn.Module):
             # A pool has a loss term that pulls the chosen prompts towards their images, with the
             # weight `pull`. The caller computes its loss from the logits alone, so the term is
             # attached to the features, whose backward pass then includes it.
-            features = _AuxiliaryLoss.apply(features, -learner.pull * similarity.mean())
+            features = AuxiliaryLoss.apply(features, -learner.pull * similarity.mean())
         logits = model.head(features)
         return logits
 

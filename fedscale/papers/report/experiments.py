@@ -161,16 +161,6 @@ class Experiments:
         rows = self.paper.items[0].rows
         return next(row for row in rows if rows[row] == {"method": self.paper.host})
 
-    def earlier(self) -> Experiments | None:
-        """Return the same command's experiments in the scale's superseded design, if it has one."""
-        if self.reduction is None:
-            return replace(self, paper=self.paper.earlier) if self.paper.earlier else None
-        if not self.reduction.earlier:
-            return None
-        paper = replace(self.paper, scales={self.scale: self.reduction.earlier})
-        seeds = () if self.seeds == self._default_seeds else self.seeds
-        return replace(self, paper=paper, seeds=seeds)
-
     def _selection_words(self) -> list[str]:
         if not self.selection.changes:
             return []

@@ -22,7 +22,6 @@ from fedscale.papers.reproduce import overview
 from fedscale.report.build import terminal
 from fedscale.report.table.fitting import print_table
 from fedscale.store.io import files
-from fedscale.store.parquet import store
 from fedscale.sweep.estimates import downloads, operations, storage
 from fedscale.sweep.estimates.schedule import Wave
 from fedscale.sweep.execution import running
@@ -64,7 +63,6 @@ class Reproduction:
         # Listing the report's cells raises a ConfigError for an invalid one before training.
         self.experiments.reported_cells()
         self.results = Results.load(self.experiments, self.folder)
-        self.earlier_results = self._load_earlier_results()
 
     def show(self) -> operations.Hardware:
         """Print the items' cost and status, and return the hardware that the cost refers to."""
@@ -75,11 +73,6 @@ class Reproduction:
         self.console.print(overview.table(self.results, self.items, hardware, self.request.workers))
         if untuned := trials.untuned_rows(self.experiments.paper, self.experiments.scale):
             self._say(f"not yet tuned on validation data at this scale: {', '.join(untuned)}")
-        if self.earlier_results:
-            self._say(
-                "note: the stored runs of this scale's earlier design are not reused, but "
-                "are still reported"
-            )
         return hardware
 
     def run(self) -> int:
@@ -234,37 +227,9 @@ class Reproduction:
         Return the paths of the written files.
         """
         results = Results.load(self.experiments, self.folder)  # Training may have added results.
-        name = self.experiments.report_name
-        reports = {name: results}
-        if earlier := self.earlier_results:
-            self._say(
-                "note: runs of this scale's earlier design are reported apart from newer ones"
-            )
-            has_new_runs = bool(results.histories)
-            reports[f"{name}-earlier" if has_new_runs else name] = earlier
-        self._print_tables(reports[name])
+        self._print_tables(results)
         track = partial(counted, activity="writing the report", unit="items")
-        paths = []
-        for subfolder, reported in reports.items():
-            paths += document.write(reported, files.join(self.folder, subfolder), track)
-        return paths
-
-    def _load_earlier_results(self) -> Results | None:
-        """Return the stored results of the scale's earlier design, if there are any."""
-        if not store.is_sweep(self.folder):
-            return None
-        try:
-            earlier = self.experiments.earlier()
-            if earlier is None:
-                return None
-            # An override can undo the difference between the two designs.
-            earlier_runs = earlier.runs(earlier.chosen_items)
-            if earlier_runs.keys() == self.experiments.runs(self.items).keys():
-                return None
-            results = Results.load(earlier, self.folder)
-        except ConfigError:  # The overrides or rows suit only the present design.
-            return None
-        return results if results.histories else None
+        return document.write(results, files.join(self.folder, self.experiments.report_name), track)
 
     def _print_tables(self, results: Results) -> None:
         shown = [

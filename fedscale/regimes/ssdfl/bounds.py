@@ -29,6 +29,7 @@ import numpy as np
 
 from fedscale.core.part import RunSettings, Step
 from fedscale.core.payload import ClientStats
+from fedscale.data.sampling import epoch_lengths
 from fedscale.local.epochs import count_steps, epoch_size
 from fedscale.local.optimizers import MOMENTUM
 from fedscale.regimes.ssdfl import formation
@@ -260,7 +261,7 @@ def _local_steps_per_round(run: RunSettings, client_stats: ClientStats) -> int:
     regime: Any = run.regime
     if regime.mix_after == "batch":  # Every mini-batch is a round of its own.
         return 1
-    num_samples = epoch_size(run.local, max(client_stats["samples"]))
+    num_samples = epoch_size(run.local, max(epoch_lengths(client_stats)))
     return count_steps(run.local, max(1, num_samples))
 
 

@@ -53,12 +53,13 @@ class DeviceTable(Devices):
     def correction(self) -> str:
         """A label in the run ID if a duration in the file could be taken for a rate."""
         is_corrected = not self._legacy and differs_from_legacy(self.file, self.sha256)
-        return "a duration is no rate" if is_corrected else ""
+        own_label = "a duration is no rate" if is_corrected else ""
+        return ", ".join(filter(None, (own_label, super().correction)))
 
     def without_correction(self) -> DeviceTable:
         """Return these devices as a stored run without a `correction` reads them."""
         stored = self.model_copy()
-        stored._legacy = self._legacy or bool(self.correction)
+        stored._legacy = self._legacy or differs_from_legacy(self.file, self.sha256)
         return stored
 
     def device(self, client: int, rng: np.random.Generator) -> Device:

@@ -75,15 +75,21 @@ class Fleet:
     """The clients' simulated devices, whose speed and availability are sampled on first use."""
 
     def __init__(
-        self, run: RunSettings, samples: np.ndarray, devices: Devices | None = None
+        self,
+        run: RunSettings,
+        samples: np.ndarray,
+        devices: Devices | None = None,
+        epoch_lengths: np.ndarray | None = None,
     ) -> None:
         """Set up a run's simulated devices; `samples` holds each client's training set size.
 
         The hardware settings are `run.devices`, unless the caller passes a version of them,
-        `devices`, that it has matched to the dataset's clients.
+        `devices`, that it has matched to the dataset's clients. With a random sampler,
+        `epoch_lengths` has each client's draws per epoch.
         """
         self.run = run
         self.samples = samples
+        self.epoch_lengths = samples if epoch_lengths is None else epoch_lengths
         # `effective_devices` is `run.devices` with the settings that do not apply reset.
         self.settings = devices or effective_devices(run)
         # The server's rate is in bytes per second. A `server_bandwidth` of 0 means unlimited.
@@ -196,14 +202,14 @@ class Fleet:
 
         `limits` caps each client's number of mini-batches.
         """
-        return processed_samples(self.run.local, self.samples[ids], limits)
+        return processed_samples(self.run.local, self.epoch_lengths[ids], limits)
 
     def steps_within(self, ids: np.ndarray, samples: np.ndarray) -> np.ndarray:
         """Return how many whole mini-batches each client completes within a sample budget.
 
         `samples` is the number of training samples that each client has time to process.
         """
-        dataset_sizes = np.maximum(1, epoch_size(self.run.local, self.samples[ids]))
+        dataset_sizes = np.maximum(1, epoch_size(self.run.local, self.epoch_lengths[ids]))
         batch_size = self.run.local.batch_size
         # The budget is rounded down to whole samples, and cannot exceed a full local update. The
         # small constant keeps a rounding error from turning 31.9999999 into 31.

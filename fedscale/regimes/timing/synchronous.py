@@ -169,7 +169,7 @@ class SynchronousClock(Clock):
         flops = step.describe * workload.forward_flops * self.fleet.samples[ids]
         if step.train:
             # This is the number of samples that each client trains on, summed over its epochs.
-            trained_samples = step_samples(self.run.local, step, ids, self.fleet.samples[ids])
+            trained_samples = step_samples(self.run.local, step, ids, self.fleet.epoch_lengths[ids])
             # `passes` is the number of training loops per update, such as 2 for Ditto.
             flops = flops + workload.passes * workload.gradient_flops * trained_samples
         return np.asarray(flops / self._speeds(step, ids))

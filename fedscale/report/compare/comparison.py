@@ -200,7 +200,7 @@ class Comparison:
         >>> small = {"backbone.name": "mlp", "data.clients": 4, "data.train_size": 200}
         >>> run = fs.run(fs.preset("fedprox", rounds=2, **small), results="results")
         >>> print(fs.compare("results", values="bytes_sent").to_markdown())
-        | Method | Sent per client and round (kB) ↓ |
+        | Method | Uploaded per client and round (kB) ↓ |
         |---|---|
         | FedProx | ... |
         ...

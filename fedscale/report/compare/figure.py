@@ -166,6 +166,7 @@ class Plot:
         """Return a caption, in `markup`."""
         # `about_runs` describes the experiment; `final` says that the figure shows final values.
         sentences = list(self.summary.about_runs(final=not self._draws_curves))
+        sentences += self.summary.about_other_seeds()
         if self.x == ROWS and self.summary.seeds > 1:
             sentences.append("Small dots show the seeds.")
         whole = self.grid.without_clients()

@@ -224,6 +224,18 @@ class Summary:
         most_common = multimode(count for count in counts if count > 0)
         return max(most_common, default=1)
 
+    def about_other_seeds(self) -> Iterator[str]:
+        """Yield a sentence on the rows that do not have the usual number of seeds."""
+        grid = self.grid.without_clients()
+
+        def other_count(runs: Sequence[Run]) -> list[str]:
+            count = folds.count_seeds(grid, runs)
+            text = "1 seed" if count == 1 else f"{count} seeds"
+            return [] if count in (0, self.seeds) else [text]
+
+        for text, titles in grid.titles_by_note(other_count).items():
+            yield f"{'; '.join(titles)}: {text}."
+
     @cached_property
     def _baseline(self) -> rival_rows.Baseline:
         return rival_rows.find_baseline(self.grid, self.versus) if self.versus else {}

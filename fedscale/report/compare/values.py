@@ -23,7 +23,7 @@ from fedscale.report.values.objective import TITLES, cost_mode, metric_title
 from fedscale.tasks import measures
 
 COUNTERS = {
-    "bytes_sent": "sent",
+    "bytes_sent": "uploaded",
     "bytes_downloaded": "downloaded",
     "gradient_steps": "gradient steps",
 }
@@ -40,9 +40,10 @@ _PER_ROUND = {
 _COSTS = {
     **{name: f"{title} per client and round" for name, title in COUNTERS.items()},
     **{finals.TOTAL + name: f"total {title}" for name, title in COUNTERS.items()},
+    "total_bytes_exchanged": "total uploaded and downloaded",
     **{name: f"{title} time per round (s)" for name, title in _PER_ROUND.items()},
     "rounds_to_target": "rounds to target",
-    "bytes_to_target": "sent to target",
+    "bytes_to_target": "uploaded to target",
     "seconds": "run time (s)",
     "sim_seconds": "simulated time (s)",
     "privacy_epsilon": "privacy budget ε",
@@ -201,9 +202,10 @@ def _recorded(rounds: pd.DataFrame) -> list[str]:
     # results. A custom metric is one, even if it has the name of a field of `RunConfig`.
     custom_metrics = set(tables.extra_metrics(rounds))
     not_results = {*RunConfig.model_fields, "round", "cycle"} - custom_metrics
+    not_results.remove("loss")  # The training loss has the name of the criterion's slot.
     result_names = [name for name in filled_names if "." not in name and name not in not_results]
     # The remaining quantities are not columns of `rounds`; `final_values` computes them.
-    totals = [finals.TOTAL + name for name in COUNTERS if name in result_names]
+    totals = finals.totals_of(result_names)
     return [*result_names, *totals, "seconds", *TO_TARGET]
 
 

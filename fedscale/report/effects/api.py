@@ -62,14 +62,15 @@ def effects(
     if filters.get("reference") is False:  # The effects cover only the grid in any case.
         del filters["reference"]
 
+    length = {"rounds": filters["rounds"]} if "rounds" in filters else {}
     by_scale = []
     for options in scales.each(path_or_uri, ReportOptions(objective=objective)):
-        runs = scales.load(path_or_uri, options, "runs")
+        runs = scales.load(path_or_uri, options, "runs", length)
         cases = roles.swept_references(path_or_uri, runs)
         runs = user_tables.filtered(roles.as_swept(runs, cases), "runs", filters)
         if runs.empty:
             continue
-        rounds = roles.as_swept(scales.load(path_or_uri, options), cases)
+        rounds = roles.as_swept(scales.load(path_or_uri, options, "rounds", length), cases)
         rounds = rounds[rounds["run_id"].isin(runs["run_id"])]
         by_scale.append((options.scale.name, of_results(path_or_uri, rounds, runs, options)))
     return to_frame(by_scale)

@@ -249,8 +249,8 @@ def _arrange(
         row_of |= dict.fromkeys(product(*options), row)
     cells = {values: all_cells[row] for values, row in row_of.items()}
     usable = {values: cell for values, cell in cells.items() if cell.by_seed and not cell.missing}
-    largest = _complete([*usable])
-    kept = _with_intervals(largest, usable)
+    largest = _complete([*usable], keys)
+    kept = _with_intervals(largest, usable, keys)
     kept_settings = settings.loc[[row_of[values] for values in kept]]
 
     levels = {key: ordered(values[axis] for values in kept) for axis, key in enumerate(keys)}
@@ -283,8 +283,9 @@ def _followers(settings: pd.DataFrame, scopes: Mapping[str, Scope]) -> dict[str,
     others of the same scope.
     """
 
-    def priority(key: str) -> tuple[int, bool]:
-        return -settings[key].nunique(dropna=False), key != selector_key(key.partition(".")[0])
+    def priority(key: str) -> tuple[int, bool, str]:
+        is_selector = key == selector_key(key.partition(".")[0])
+        return -settings[key].nunique(dropna=False), not is_selector, key
 
     keys = sorted(_varying(settings), key=priority)
     followers: dict[str, str] = {}
@@ -298,14 +299,14 @@ def _followers(settings: pd.DataFrame, scopes: Mapping[str, Scope]) -> dict[str,
     return followers
 
 
-def _complete(combinations: list[_Combination]) -> list[_Combination]:
+def _complete(combinations: list[_Combination], keys: Sequence[str]) -> list[_Combination]:
     """Return a large part of the combinations that is a complete grid."""
-    options = [_trimmed(combinations, protect=True), _trimmed(combinations, protect=False)]
+    options = [_trimmed(combinations, keys, protect) for protect in (True, False)]
     return max(options, key=_size)
 
 
 def _with_intervals(
-    largest: list[_Combination], cells: Mapping[_Combination, Sample]
+    largest: list[_Combination], cells: Mapping[_Combination, Sample], keys: Sequence[str]
 ) -> list[_Combination]:
     """Return the largest complete grid whose cells share enough seeds for an interval, if any.
 
@@ -315,26 +316,35 @@ def _with_intervals(
     if len(_shared([seeds[values] for values in largest])) >= differences.MIN_SEEDS:
         return largest
     options = [
-        _complete([values for values in cells if seeds[values] >= shared])
-        for shared in dict.fromkeys(seeds.values())
+        _complete([values for values in cells if seeds[values] >= shared], keys)
+        for shared in sorted({*seeds.values()}, key=sorted)
         if len(shared) >= differences.MIN_SEEDS
     ]
     return max((option for option in options if len(option) > 1), key=_size, default=largest)
 
 
-def _trimmed(combinations: list[_Combination], protect: bool) -> list[_Combination]:
+def _trimmed(
+    combinations: list[_Combination], keys: Sequence[str], protect: bool
+) -> list[_Combination]:
     """Remove the value with the most holes until none is left.
 
-    With `protect`, a setting keeps two values for as long as possible.
+    With `protect`, a setting keeps two values for as long as possible. A tie costs a value of
+    `rounds` if it can, and never depends on the order of the settings or of the rows.
     """
+    ranks = [(key != "rounds", key) for key in keys]
     while combinations:
         counts = [Counter(values) for values in zip(*combinations, strict=True)]
         size = math.prod(map(len, counts))
         priority = {
-            (axis, value): (protect and len(of_axis) == 2, count * len(of_axis))
+            (axis, value): (
+                protect and len(of_axis) == 2,
+                of_axis[value] * len(of_axis),
+                ranks[axis],
+                position,
+            )
             for axis, of_axis in enumerate(counts)
-            for value, count in of_axis.items()
-            if len(of_axis) > 1 and count * len(of_axis) < size
+            for position, value in enumerate(ordered(of_axis))
+            if len(of_axis) > 1 and of_axis[value] * len(of_axis) < size
         }
         if not priority:
             break

@@ -69,7 +69,7 @@ _PANELS = {
     for panel in (
         Panel("consensus_error", "consensus_error", 1.0, "consensus error (mean W₂²)"),
         Panel("prompt_spread", "prompt_spread", 1.0, "spread of a client's prompts"),
-        Panel("bytes_sent", "bytes_sent", 1e-3, "kB sent per client and round"),
+        Panel("bytes_sent", "bytes_sent", 1e-3, "kB uploaded per client and round"),
     )
 }
 LOSS = Panel("_loss", "loss", 1.0, "training loss")

@@ -36,11 +36,13 @@ from fedscale.report.html.runs import (
     runs_data,
     sites_of,
 )
+from fedscale.report.html.trials import roles, trials_table
 from fedscale.report.html.values import setting_value
 from fedscale.report.notes import privacy, transport
 from fedscale.report.options import DEFAULTS, ReportOptions
 from fedscale.report.search import searches
 from fedscale.report.search.study import has_several_settings, searched_in
+from fedscale.report.search.tuned import TunedSearch
 from fedscale.report.summary.model import SweepSummary
 from fedscale.report.tables import extra_metrics, format_statuses
 from fedscale.report.values import components, finals, scores
@@ -80,11 +82,13 @@ def write(results: files.Place, names: Sequence[str], options: ReportOptions = D
         StoreError: The results cannot be read or the file cannot be written.
     """
     sweeps = []
+    tuned_searches = {name: searches.of_tuned_sweep(results, name) for name in _tuned_names(names)}
     for name in names:
         place = files.join(results, name)
         # In this context, `legends.name` returns the display names that were saved with the sweep.
         with legends.use_legend(place, reading.load(place, "runs")):
-            sweeps += [sweep_data(place, name, shown) for shown in scales.each(place, options)]
+            own = tuned_searches[name.removesuffix(trials.VALIDATION)]
+            sweeps += [sweep_data(place, name, shown, own) for shown in scales.each(place, options)]
     metric_names = list(
         dict.fromkeys(metric_name for sweep in sweeps for metric_name in sweep["measures"])
     )
@@ -98,7 +102,9 @@ def write(results: files.Place, names: Sequence[str], options: ReportOptions = D
     # Escape "<" so that text in the results cannot close the enclosing script element.
     text = json.dumps(content, separators=(",", ":"), allow_nan=False).replace("<", "\\u003c")
     # Two optional sections are plain HTML: the answers of language models, and the searches.
-    sections = answers_html(results, names) + searches.search_sections(results, names)
+    sections = answers_html(results, names) + searches.search_sections(
+        results, names, tuned_searches
+    )
     scripts = [TEMPLATE.parent / "scripts" / f"{name}.js" for name in SCRIPTS]
     parts = {
         "style": STYLE.read_text(encoding="utf-8"),
@@ -112,8 +118,20 @@ def write(results: files.Place, names: Sequence[str], options: ReportOptions = D
     return files.write_bytes(results, "report.html", page.encode())
 
 
-def sweep_data(place: files.Place, name: str, options: ReportOptions = DEFAULTS) -> dict[str, Any]:
-    """Return the JSON-serializable data that the report shows for one sweep."""
+def _tuned_names(names: Sequence[str]) -> list[str]:
+    return list(dict.fromkeys(name.removesuffix(trials.VALIDATION) for name in names))
+
+
+def sweep_data(
+    place: files.Place,
+    name: str,
+    options: ReportOptions = DEFAULTS,
+    tuned_searches: Sequence[TunedSearch] = (),
+) -> dict[str, Any]:
+    """Return the JSON-serializable data that the report shows for one sweep.
+
+    `tuned_searches` are those behind a tuned sweep, which its folder of trials shares.
+    """
     tables = _load_tables(place, options)
     titles = _metric_titles(tables.runs, tables.evaluated)  # {column: display name}
     score = scores.primary_metrics(tables.runs)[0]  # the task's main metric, such as accuracy
@@ -134,22 +152,29 @@ def sweep_data(place: files.Place, name: str, options: ReportOptions = DEFAULTS)
     commands = commands_data(place, tables.runs)
     split_names = pd.Series(scores.split_names(tables.runs), index=tables.runs.index)
     splits = dict(zip(tables.runs["run_id"], split_names, strict=True))
+    holds_trials = bool(tuned_searches) and name.endswith(trials.VALIDATION)
+    trial_roles = roles(tuned_searches, tables.runs) if holds_trials else {}
     for entry in run_entries:
         run_id = entry["id"]
+        entry.update(trial_roles.get(run_id, {}))
         entry.update(reference_places.get(run_id, {}), **commands[run_id], split=splits[run_id])
 
-    effects = None if name == RUNS else for_report(view)
+    effects = None if name == RUNS or holds_trials else for_report(view)
     notes = transport.notes(tables.rounds[tables.rounds["status"] == "completed"])
     return {
         "name": scales.titled(name, options),
         "effects": effects_table(effects) if effects else None,
         "effect_charts": effects_data(effects) if effects else None,
-        "scattered": _is_scattered(place, tables.runs, summary),
+        "scattered": holds_trials or _is_scattered(place, tables.runs, summary),
         # A tuned sweep and the folder of its trials show the same searches.
         "tuned": name.removesuffix(trials.VALIDATION),
         "score": score.mean,  # the main metric's column, such as "accuracy_mean"
-        "comparison": comparison.comparison_table(summary, name, notes),
-        "whole_comparison": comparison.whole_comparison_table(summary, notes),
+        "trials": trials_table(tuned_searches, tables.runs) if tuned_searches else None,
+        # Trials, finalists and checks have different seeds, so only their search compares them.
+        "comparison": None if holds_trials else comparison.comparison_table(summary, name, notes),
+        "whole_comparison": None
+        if holds_trials
+        else comparison.whole_comparison_table(summary, notes),
         "worst_case": comparison.worst_case_table(view.evidence, view.options),
         "times": comparison.time_table(view.evidence, view.options),
         # If any run has continued past its best round, the page says "Best-round" for "Final".

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 _MAX_CONTOUR_TRIALS = 100
 """A contour plot has a cell for each pair of trials, so larger searches get scatter plots."""
 _GREY = "#8a9099"
+_WORST_TO_BEST = [[0, "rgb(138,144,153)"], [0.6, "rgb(59,143,208)"], [1, "rgb(230,159,0)"]]
+"""Optuna's own colours end in a dark blue, which vanishes on a dark page."""
 
 
 def study_figures(
@@ -37,7 +39,7 @@ def study_figures(
     label = shown.user_attrs.get("label", "Objective Value")
     plots: list[Callable[[], Figure]] = [
         partial(draw.plot_optimization_history, shown, target_name=label),
-        partial(draw.plot_parallel_coordinate, shown, shared, target_name=label),
+        partial(_plot_parallel_coordinate, shown, shared, target_name=label),
     ]
     if not has_several_settings(study):  # Its importance would be 1.
         plots.insert(1, partial(draw.plot_slice, shown, target_name=label))
@@ -64,6 +66,21 @@ def study_figures(
         _apply_page_style(figure)
         figures.append(figure)
     return figures
+
+
+def _plot_parallel_coordinate(study: optuna.Study, params: list[str], target_name: str) -> Figure:
+    """Plot a line per trial, in the colour that the page's colour bar gives its score."""
+    from optuna.study import StudyDirection
+    from optuna.visualization import plot_parallel_coordinate
+    from plotly.colors import sample_colorscale
+
+    figure = plot_parallel_coordinate(study, params, target_name=target_name)
+    for line in figure.select_traces(selector={"mode": "lines"}):
+        height = line.y[0]  # The first axis has the scores, scaled to the range from 0 to 1.
+        merit = height if study.direction == StudyDirection.MAXIMIZE else 1 - height
+        (color,) = sample_colorscale(_WORST_TO_BEST, [min(max(merit, 0), 1)])
+        line.update(line_color=color, opacity=0.8)
+    return figure
 
 
 def _plot_contour(study: optuna.Study, params: list[str], target_name: str) -> Figure:
@@ -107,6 +124,9 @@ def _apply_page_style(figure: Figure) -> None:
         plot_bgcolor="rgba(0,0,0,0)",
     )
     figure.update_traces(colorbar_title_side="right", selector={"type": "contour"})
+    for trace in figure.select_traces(selector={"type": "scatter"}):
+        if trace.marker.colorscale:
+            trace.marker.colorscale = _WORST_TO_BEST
     figure.update_annotations(font_color=_GREY)  # the ticks of the parallel coordinates
     for update_axes in (figure.update_xaxes, figure.update_yaxes):
         update_axes(gridcolor="rgba(138,144,153,0.3)", automargin=True)

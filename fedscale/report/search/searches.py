@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from html import escape
 from typing import TYPE_CHECKING, Any
@@ -26,6 +26,10 @@ MAX_CONTOUR_PARAMETERS = 4
 """Maximum number of hyperparameters whose pairs get a contour plot."""
 _BUTTONS = [["toImage", "zoom2d", "pan2d", "resetScale2d"]]
 """Plotly's default toolbar has a button that uploads the chart."""
+_FIXED = (
+    '<p class="soft">These plots show all trials and the objective of their search. They follow '
+    "neither the metric nor the filters.</p>"
+)
 
 
 def plotly_script() -> str:
@@ -35,64 +39,68 @@ def plotly_script() -> str:
     return f"<script>{get_plotlyjs()}</script>"
 
 
-def search_sections(results: files.Place, names: Sequence[str]) -> str:
-    """Return the HTML of the plots of these sweeps' searches."""
+def of_tuned_sweep(results: files.Place, name: str) -> list[tuned.TunedSearch]:
+    """Return the searches of a sweep with `--tune`, under its display names."""
+    trials_folder = files.join(results, name + trials.VALIDATION)
+    if not (trials.has_searches(trials_folder) and reading.is_sweep(trials_folder)):
+        return []
+    with legends.use_legend(files.join(results, name), reading.load(trials_folder, "runs")):
+        return [*tuned.searches_of(results, name)]
+
+
+def search_sections(
+    results: files.Place,
+    names: Sequence[str],
+    tuned_searches: Mapping[str, Sequence[tuned.TunedSearch]],
+) -> str:
+    """Return the HTML of the plots of these sweeps' searches, and of those of tuned sweeps."""
     sections = []
     for name in dict.fromkeys(names):
         folder = files.join(results, name)
         if journal.read(folder):  # Only a sweep that ran a search has a journal.
             for options in scales.each(folder, DEFAULTS):
                 sections += _section_of_scale(folder, name, options)
-    for name in dict.fromkeys(name.removesuffix(trials.VALIDATION) for name in names):
-        sections += _tuning_section(results, name)
+    sections += [_tuning_section(name, own) for name, own in tuned_searches.items() if own]
     return "".join(sections)
 
 
 def _section_of_scale(folder: str, name: str, options: ReportOptions) -> list[str]:
     run_ids = [*options.scale.run_ids] if options.scale.name else None
     study = latest(folder, run_ids)
-    return [_section(scales.titled(name, options), study)] if study else []
-
-
-def _section(name: str, study: optuna.Study) -> str:
-    title = f"Hyperparameter search: {len(study.trials)} trials"
-    return (
-        f'<section data-search="{escape(name)}" hidden><h2>{title}</h2>{_charts(study)}</section>'
-    )
-
-
-def _tuning_section(results: files.Place, name: str) -> list[str]:
-    """Return the plots of each search of `--tune`, which the page draws once they are opened."""
-    folder = files.join(results, name)
-    trials_folder = files.join(results, name + trials.VALIDATION)
-    if not trials.has_searches(trials_folder):
+    if study is None:
         return []
-    with legends.use_legend(folder, reading.load(trials_folder, "runs")):
-        studies = [*tuned.titled_studies(results, name)]
+    split = scores.split_name(scales.load(folder, options, "runs"))
+    heading = f"<h2>Hyperparameter search: {len(study.trials)} trials</h2>{_FIXED}"
+    attribute = f'data-search="{escape(scales.titled(name, options))}"'
+    return [f"<section {attribute} hidden>{heading}{_charts(study, split)}</section>"]
+
+
+def _tuning_section(name: str, searches: Sequence[tuned.TunedSearch]) -> str:
+    """Return the plots of each search of `--tune`, which the page draws once they are opened."""
     parts: list[str] = []
-    steps.announce("plotting the searches", sum(len(study.trials) for _, study in studies))
-    for title, study in studies:
+    steps.announce("plotting the searches", sum(len(search.study.trials) for search in searches))
+    for search in searches:
         parts.append(
-            f"<details{'' if parts else ' open'}><summary>{escape(title)}</summary>"
-            f"<template>{_charts(study)}</template></details>"
+            f"<details{'' if parts else ' open'}><summary>{escape(search.title)}</summary>"
+            f"<template>{_charts(search.study, 'validation')}</template></details>"
         )
-    heading = "<h2>Tuning: the trials on validation data</h2>"
-    return [f'<section data-tuned="{escape(name)}" hidden>{heading}{"".join(parts)}</section>']
+    heading = f"<h2>Tuning: the trials on validation data</h2>{_FIXED}"
+    return f'<section data-tuned="{escape(name)}" hidden>{heading}{"".join(parts)}</section>'
 
 
-def _charts(study: optuna.Study) -> str:
+def _charts(study: optuna.Study, split: str) -> str:
     from plotly.io import to_html
 
     config = {"responsive": True, "displaylogo": False, "modeBarButtons": _BUTTONS}
     figures = "".join(
         f"<figure>{to_html(figure, config, include_plotlyjs=False, full_html=False)}</figure>"
-        for figure in study_figures(study, _as_in_tables(study), MAX_CONTOUR_PARAMETERS)
+        for figure in study_figures(study, _as_in_tables(study, split), MAX_CONTOUR_PARAMETERS)
     )
-    notes = "".join(f'<p class="soft">{escape(note)}</p>' for note in _notes(study))
+    notes = "".join(f'<p class="soft">{escape(note)}</p>' for note in _notes(study, split))
     return f'{notes}<div class="charts">{figures}</div>'
 
 
-def _notes(study: optuna.Study) -> list[str]:
+def _notes(study: optuna.Study, split: str) -> list[str]:
     """Count the trials that Optuna's plots lack, and state the importances as the terminal does."""
     from optuna.trial import TrialState
 
@@ -105,8 +113,12 @@ def _notes(study: optuna.Study) -> list[str]:
     if unscored:
         notes.append(f"Trials without a final score, which have no point: {', '.join(unscored)}.")
     if len(study.directions) == 1 and has_several_settings(study):
-        notes.append(importance.sentence(study, study.user_attrs["metric"]))
+        notes.append(importance.sentence(study, _title(study, split)))
     return [*filter(None, notes)]
+
+
+def _title(study: optuna.Study, split: str) -> str:
+    return f"{split} {scores.column_title(study.user_attrs['metric'])}"
 
 
 def _shown_choices(choices: Sequence[Any]) -> list[Any]:
@@ -120,7 +132,7 @@ def _shown_choices(choices: Sequence[Any]) -> list[Any]:
     ]
 
 
-def _as_in_tables(study: optuna.Study) -> optuna.Study:
+def _as_in_tables(study: optuna.Study, split: str) -> optuna.Study:
     """Copy a study with the tables' trial numbers and units, and with text that Plotly keeps."""
     import optuna
     from optuna.distributions import CategoricalDistribution
@@ -130,7 +142,8 @@ def _as_in_tables(study: optuna.Study) -> optuna.Study:
     is_percent = len(study.directions) == 1 and scores.is_percent(metric)
     factor = 100 if is_percent else 1
     shown = optuna.create_study(directions=study.directions)
-    shown.set_user_attr("label", escape(metric, quote=False) + (" (%)" if is_percent else ""))
+    label = escape(_title(study, split), quote=False)
+    shown.set_user_attr("label", label + (" (%)" if is_percent else ""))
     # Optuna counts from 0, so failed trials, which no plot shows, fill the unused numbers.
     by_number = {trial.user_attrs["trial"]: trial for trial in study.get_trials(deepcopy=False)}
     unused = create_trial(state=TrialState.FAIL)

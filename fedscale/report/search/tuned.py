@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, NamedTuple
 
 from fedscale.report import tables
 from fedscale.report.search.study import of_searches
@@ -16,8 +16,33 @@ if TYPE_CHECKING:
     import optuna
 
 
-def titled_studies(results: files.Place, sweep: str) -> Iterator[tuple[str, optuna.Study]]:
-    """Yield a title and the study of each search that has selected values for the sweep.
+class TunedSearch(NamedTuple):
+    """One search of `--tune`."""
+
+    name: str
+    """Its method, grid point and repeat."""
+    study: optuna.Study
+    selection: Selection | None
+    """Its result, or None if it has not ended."""
+
+    @property
+    def title(self) -> str:
+        """A text such as "FedAvg, data.alpha=0.1: trial 6 was selected, with local.lr=0.3"."""
+        selection = self.selection
+        if selection is None or selection.trial is None:
+            return self.name
+        how = "won the race of the finalists" if selection.tuner == "race" else "was selected"
+        values = f", with {values_text(selection.chosen)}" if selection.chosen else ""
+        return f"{self.name}: trial {selection.trial + 1} {how}{values}"
+
+
+def values_text(values: Mapping[str, object]) -> str:
+    """Return a text such as "local.lr=0.3, local.mu=0.01"."""
+    return ", ".join(f"{key}={tables.format_value(value)}" for key, value in values.items())
+
+
+def searches_of(results: files.Place, sweep: str) -> Iterator[TunedSearch]:
+    """Yield each search that has selected values for the sweep.
 
     Before any search has ended, these are the searches that have begun.
     """
@@ -34,10 +59,10 @@ def titled_studies(results: files.Place, sweep: str) -> Iterator[tuple[str, optu
     studies = of_searches(folder, searches)
     for selection in selections:
         if study := _study_of(selection, studies):
-            yield _title(selection), study
+            yield TunedSearch(_name(selection), study, selection)
     if not selections:
         for search, study in zip(searches, studies, strict=True):
-            yield tables.method_title(search["about"].get("method", "")), study
+            yield TunedSearch(tables.method_title(search["about"].get("method", "")), study, None)
 
 
 def _study_of(selection: Selection, studies: Sequence[optuna.Study]) -> optuna.Study | None:
@@ -52,13 +77,7 @@ def _study_of(selection: Selection, studies: Sequence[optuna.Study]) -> optuna.S
     return study if num_shared(study) else None
 
 
-def _title(selection: Selection) -> str:
-    """Return a text such as "FedAvg, data.alpha=0.1: trial 6 was selected"."""
+def _name(selection: Selection) -> str:
     repeat = f"repeat {selection.repeat + 1}" if selection.seeds else ""
-    name = ", ".join(
-        filter(None, [tables.method_title(selection.name), selection.condition, repeat])
-    )
-    if selection.trial is None:
-        return name
-    how = "won the race of the finalists" if selection.tuner == "race" else "was selected"
-    return f"{name}: trial {selection.trial + 1} {how}"
+    parts = [tables.method_title(selection.name), selection.condition, repeat]
+    return ", ".join(filter(None, parts))

@@ -26,11 +26,11 @@ class Group(NamedTuple):
     baseline: int | None
 
 
-def groups(by_run: pd.DataFrame, keys: Sequence[str]) -> list[Group]:
-    """Return the groups of comparable rows, given the swept settings `keys`."""
+def groups(compared: differences.Comparisons) -> list[Group]:
+    """Return the groups of comparable rows, given those of their runs."""
     return [
         Group(group[ROW].unique().tolist(), next(iter(baseline[ROW]), None))
-        for group, baseline in differences.comparisons(by_run, keys)
+        for group, baseline in compared
     ]
 
 

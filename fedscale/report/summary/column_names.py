@@ -103,12 +103,10 @@ def is_breakdown(column: str, rounds: pd.DataFrame) -> bool:
 def _standard_names() -> set[str]:
     """Return the names without a dot that belong to a standard column or to a setting."""
     # `SCHEMAS` lists the standard columns of the stored tables, and `RunConfig` has the settings.
-    names = {*SCHEMAS["rounds"].names, *SCHEMAS["runs"].names, *RunConfig.model_fields}
-    names.add(current.COLUMN)
+    columns = {*SCHEMAS["rounds"].names, *SCHEMAS["runs"].names, current.COLUMN}
     # The keys of `BASES` are the fields of `RunConfig` that hold a component, such as `privacy`. A
     # component is stored in dotted columns such as `privacy.name`, so its bare name remains free.
-    component_fields = BASES.keys()
-    return names - component_fields
+    return columns | (RunConfig.model_fields.keys() - BASES.keys())
 
 
 def summary_column(name: str, rounds: pd.DataFrame) -> str:

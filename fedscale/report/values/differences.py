@@ -35,6 +35,9 @@ TRIAL = "search.trial"
 ROUNDING_ERROR = 1e-12
 """A smaller spread or difference of scores counts as 0."""
 
+type Comparisons = list[tuple[pd.DataFrame, pd.DataFrame]]
+"""Each group of comparable runs, with the baseline's runs among them."""
+
 
 def _split(runs: pd.DataFrame, keys: list[str]) -> list[pd.DataFrame]:
     """Group the runs by their values of `keys`. Without keys, all runs form one group."""
@@ -122,9 +125,7 @@ def _best(runs: pd.DataFrame, differing_keys: list[str]) -> pd.DataFrame:
     return runs[configuration == best]
 
 
-def _groups_with_best(
-    runs: pd.DataFrame, keys: Sequence[str]
-) -> list[tuple[pd.DataFrame, pd.DataFrame]]:
+def _groups_with_best(runs: pd.DataFrame, keys: Sequence[str]) -> Comparisons:
     """Return (group, baseline runs) pairs in which the baseline is the best configuration."""
     # The runs of a group agree in `matching_keys`, and its configurations differ in the others.
     matching_keys = keys_to_match(runs, keys)
@@ -134,9 +135,7 @@ def _groups_with_best(
     return [(group, _best(group, differing_keys)) for group in _split_by_data(runs, matching_keys)]
 
 
-def _comparisons_in_task(
-    runs: pd.DataFrame, keys: Sequence[str]
-) -> list[tuple[pd.DataFrame, pd.DataFrame]]:
+def _comparisons_in_task(runs: pd.DataFrame, keys: Sequence[str]) -> Comparisons:
     """Return the (group, baseline runs) pairs of one task; a group may have no baseline runs."""
     references = runs[runs["reference"]]
     if len(references) == 0:
@@ -157,7 +156,7 @@ def _comparisons_in_task(
     return pairs
 
 
-def comparisons(runs: pd.DataFrame, keys: Sequence[str]) -> list[tuple[pd.DataFrame, pd.DataFrame]]:
+def comparisons(runs: pd.DataFrame, keys: Sequence[str]) -> Comparisons:
     """Split runs into comparable groups and return (group, baseline runs within it) pairs.
 
     If the sweep declares baselines, the alphabetically first one is used. Otherwise the baseline is
@@ -193,16 +192,14 @@ def differences(runs: pd.DataFrame, keys: Sequence[str]) -> pd.Series:
     return pd.concat([_subtract(group, baseline) for group, baseline in comparisons(runs, keys)])
 
 
-def count_comparisons(runs: pd.DataFrame, keys: Sequence[str]) -> int:
-    """Return how many comparisons share a table's error rate.
+def count_comparisons(runs: pd.DataFrame, compared: Comparisons, keys: Sequence[str]) -> int:
+    """Return how many comparisons share a table's error rate, given the runs' `comparisons`.
 
     A reference is compared with each other configuration. Without one, the baseline is chosen by
     its results, so any pair of configurations could have been reported, and all pairs count.
     """
     configuration_counts = [
-        _count_configurations(group, keys)
-        for group, baseline in comparisons(runs, keys)
-        if len(baseline)
+        _count_configurations(group, keys) for group, baseline in compared if len(baseline)
     ]
     if runs["reference"].any():
         return sum(n - 1 for n in configuration_counts)
@@ -242,10 +239,10 @@ def half_width(paired_differences: pd.Series | np.ndarray, count: float) -> floa
     return np.nan
 
 
-def unpaired(runs: pd.DataFrame, keys: Sequence[str]) -> list[str]:
+def unpaired(compared: Comparisons, keys: Sequence[str]) -> list[str]:
     """Return the methods that cannot be compared with their baseline, having no seed in common."""
     names: list[str] = []
-    for group, baseline in comparisons(runs, keys):
+    for group, baseline in compared:
         if len(baseline) == 0:
             continue
         others = group[group["score"].notna() & ~group.index.isin(baseline.index)]

@@ -10,7 +10,7 @@ import pandas as pd
 
 from fedscale.core.containers.mappings import without
 from fedscale.report.values import scores
-from fedscale.report.values.finals import COUNTERS, SCORE_SETTINGS, TOTAL, TOTALS, of_completed
+from fedscale.report.values.finals import SCORE_SETTINGS, TOTALS, of_completed, totals_of
 from fedscale.store import user_tables
 from fedscale.store.current import StoredSweep
 from fedscale.store.searches import trials
@@ -57,7 +57,7 @@ def values(sweep: StoredSweep, runs: pd.DataFrame) -> pd.DataFrame:
     completed = runs.filter(["run_id", *SCORE_SETTINGS])[runs["status"] == "completed"]
     numbers = recorded_numbers(sweep, completed["run_id"].tolist())
     recorded = [*numbers.columns.drop("run_id")]
-    totals = [TOTAL + name for name in COUNTERS if name in recorded]
+    totals = totals_of(recorded)
     if "active_clients" not in recorded:
         numbers["active_clients"] = np.nan
     for key in completed.columns.drop("run_id"):

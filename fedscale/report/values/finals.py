@@ -8,7 +8,9 @@ those later rounds are not its result.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
+from functools import reduce
+from operator import add
 
 import numpy as np
 import pandas as pd
@@ -21,11 +23,20 @@ COUNTERS = ("bytes_sent", "bytes_downloaded", "gradient_steps")
 """These columns hold a round's sum over the clients, and are shown per active client."""
 TOTAL = "total_"
 """The prefix that names the running total of a counter."""
-TOTALS = tuple(TOTAL + name for name in COUNTERS)
+TOTALS = {
+    **{TOTAL + name: (name,) for name in COUNTERS},
+    "total_bytes_exchanged": ("bytes_sent", "bytes_downloaded"),
+}
+"""The counters that each running total adds up."""
 SCORE_SETTINGS = ("task.measures", "early_stopping.name")
 """The settings that say which column and which round hold a run's score."""
 _AVERAGED = (*COUNTERS, "train_seconds", "merge_seconds", "measure_seconds")
 CUMULATIVE = ("privacy_epsilon", "sim_seconds", *TOTALS)
+
+
+def totals_of(columns: Collection[str]) -> list[str]:
+    """Return the running totals that can be computed from some columns of `rounds`."""
+    return [name for name, counters in TOTALS.items() if {*counters} <= {*columns}]
 
 
 def completed_metrics(rounds: pd.DataFrame, names: Iterable[str]) -> pd.DataFrame:
@@ -35,7 +46,7 @@ def completed_metrics(rounds: pd.DataFrame, names: Iterable[str]) -> pd.DataFram
     """
     needed = ["run_id", "status", "round", "active_clients", BEST_ROUND, *SCORE_SETTINGS]
     needed += [score.mean for score in scores.primary_metrics(rounds)]
-    needed += [name.removeprefix(TOTAL) if name in TOTALS else name for name in names]
+    needed += [column for name in names for column in TOTALS.get(name, [name])]
     return rounds.filter([*dict.fromkeys(needed)])[rounds["status"] == "completed"]
 
 
@@ -131,7 +142,7 @@ def by_round(done: pd.DataFrame, name: str) -> pd.Series:
     if name in COUNTERS:
         return done[name].astype(float) / done["active_clients"].where(done["active_clients"] > 0)
     if name in TOTALS:
-        return running_total(done, name.removeprefix(TOTAL))
+        return reduce(add, (running_total(done, counter) for counter in TOTALS[name]))
     return done[name].astype(float)
 
 

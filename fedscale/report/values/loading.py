@@ -43,7 +43,8 @@ def load(
             so a logged value of that name is in `reference_metric`.
         where: Row filter, as column → value or list of values. `{"reference": False}` selects
             the swept runs in any table, including a reference that is also a point of the grid.
-            `{"round": "last"}` selects each run's last stored round.
+            `{"round": "last"}` selects each run's last stored round. A filter on `rounds` or
+            `run_id` also finds the runs that a command with another number of rounds has left out.
         replaced: Also return runs that were superseded by a rerun with edited code, data or
             evaluation settings, and the results of runs that a correction has invalidated.
         short: Return only the method, the settings that vary, the seed, the status, the round and
@@ -55,9 +56,9 @@ def load(
         The table, joined with each run's label, method, seed, status, precision and one column per
         setting (null if the run lacks it). Rows are sorted by the settings that vary, then by seed,
         round and client. The column `version_status` is "current", "stale", "unselected",
-        "superseded" or "invalidated". In "final" and with `short`, `attrs["keys"]` lists the
-        columns that identify a configuration, so that grouping by them gives the rows of the
-        sweep's table. In a cross-validation they include `data.fold`, over which that table
+        "other_rounds", "superseded" or "invalidated". In "final" and with `short`, `attrs["keys"]`
+        lists the columns that identify a configuration, so that grouping by them gives the rows of
+        the sweep's table. In a cross-validation they include `data.fold`, over which that table
         averages.
 
     Raises:

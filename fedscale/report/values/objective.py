@@ -32,7 +32,7 @@ NAME = "_objective.txt"
 """The file in a sweep's folder that stores its objective."""
 VALUE = "objective.value"
 """The column with the objective's mean over seeds, in a table with one row per configuration."""
-TOTALS = finals.TOTALS
+TOTALS = tuple(finals.TOTALS)
 """The sums over rounds, which can only be the second of two objectives."""
 _SIZES = ("trained_weights", "gradient_samples", "finetuning_samples", "prompts_mean")
 """The further built-in columns that measure a cost."""

@@ -1,8 +1,9 @@
 """Name the methods whose update rule an override has replaced, so that no view misattributes them.
 
 `fedscale sweep scaffold local.name=rule.py:Rule` trains no SCAFFOLD, so its rows are called
-"SCAFFOLD (update rule: Rule)". If some runs of a method do have its own rule, the setting varies
-within that method, and every view shows it beside the name.
+"SCAFFOLD (update rule: Rule)". An algorithm adds to a method that has none, as in "SCAFFOLD +
+Mine". If some runs of a method do have its own rule, the setting varies within that method, and
+every view shows it beside the name.
 """
 
 from __future__ import annotations
@@ -11,11 +12,12 @@ from collections import defaultdict
 
 import pandas as pd
 
-from fedscale.config.published import RULES, replaced_rules
-from fedscale.report.compare.citations import method_title
+from fedscale.config.published import RULES, has_own_algorithm, replaced_rules
+from fedscale.report.compare.citations import method_title, source
 
 _Replacements = frozenset[tuple[str, str]]
 """The (setting, value) pairs in which a run differs from its published method."""
+_ALGORITHM = "algorithm.name"
 
 
 def _by_method(runs: pd.DataFrame) -> dict[str, set[_Replacements]]:
@@ -40,15 +42,19 @@ def has_any(runs: pd.DataFrame) -> bool:
 
 def labels(runs: pd.DataFrame) -> dict[str, str]:
     """Return the display name of each method none of whose `runs` has the published update rule."""
+    by_method = _by_method(runs)
     return {
-        method: f"{method_title(method)} ({_describe(variants)})"
-        for method, variants in _by_method(runs).items()
-        if all(variants)
+        method: _label(method, variants) for method, variants in by_method.items() if all(variants)
     }
 
 
-def _describe(variants: set[_Replacements]) -> str:
-    """List the replacements that all runs share. Views show those that vary as settings."""
-    shared = dict(frozenset.intersection(*variants))
-    texts = [f"{RULES[key]}: {shared[key].rpartition(':')[2]}" for key in RULES if key in shared]
-    return ", ".join(texts) or "modified"
+def _label(method: str, variants: set[_Replacements]) -> str:
+    """Name a method with what all its runs share. Views show what varies as settings."""
+    shared = {key: name.rpartition(":")[2] for key, name in frozenset.intersection(*variants)}
+    title = method_title(method)
+    if not shared:
+        return f"{title} (modified)"
+    if _ALGORITHM in shared and not has_own_algorithm(method):
+        title += f" + {source(_ALGORITHM, shared.pop(_ALGORITHM)).title}"
+    texts = [f"{RULES[key]}: {shared[key]}" for key in RULES if key in shared]
+    return f"{title} ({', '.join(texts)})" if texts else title

@@ -140,3 +140,8 @@ def client_sample_note(rounds: pd.DataFrame) -> str:
     if has_values(rounds, "attack.name"):
         return f"Per-client metrics cover {sizes} clients: the honest ones among those evaluated."
     return f"Per-client metrics cover a fixed random sample of {sizes} clients."
+
+
+def column_title(column: str) -> str:
+    """Return "accuracy" for the column "accuracy_mean", and the name of any other column."""
+    return column.removesuffix("_mean")

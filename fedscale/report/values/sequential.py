@@ -200,11 +200,11 @@ def standings(runs: pd.DataFrame, keys: Sequence[str], within: float) -> list[St
     """
     # `runs` has each run's settings, its `name` (method or label), its `score` (higher is better)
     # and its `difference` from the baseline run with the same seed.
-    num_comparisons = count_comparisons(runs, keys)
+    compared = comparisons(runs, keys)
+    num_comparisons = count_comparisons(runs, compared, keys)
     folds_by_dataset = cross_validation.of_table(runs)
     standings = []
-    # `comparisons` returns each group of comparable runs, and the baseline runs within that group.
-    for comparable, baseline in comparisons(runs, keys):
+    for comparable, baseline in compared:
         for _, configuration in comparable.groupby(["name", *keys], dropna=False):
             verdict = _judge_configuration(
                 configuration, baseline, within, num_comparisons, folds_by_dataset

@@ -48,7 +48,7 @@ def _final(board: baselines.Baselines) -> pd.DataFrame:
     runs = baselines.as_table(board, "runs").drop(columns="config")
     rounds = baselines.as_table(board, "rounds")
     recorded = [name for name in rounds.select_dtypes("number").columns if name not in runs]
-    totals = [finals.TOTAL + name for name in finals.COUNTERS if name in recorded]
+    totals = finals.totals_of(recorded)
     results = finals.final_values(rounds, [*recorded, *totals])
     return runs.join(results, on="run_id").assign(**{final_table.REFERENCE: False})
 

@@ -16,6 +16,7 @@ from fedscale.report.search import tuning
 from fedscale.report.summary import ranking
 from fedscale.report.summary.model import SweepSummary
 from fedscale.report.values import cross_validation, objective, order, replaced, roles
+from fedscale.store import planned
 from fedscale.store.io import files
 
 
@@ -92,7 +93,8 @@ class SweepView:
     @cached_property
     def swept_keys(self) -> list[str]:
         """The settings that vary, including the fold of a cross-validation."""
-        return roles.swept_keys(self.runs, self.swept_references)
+        varying_keys = roles.swept_keys(self.runs, self.swept_references)
+        return planned.read(self.folder).with_swept_keys(varying_keys, self.runs)
 
     @cached_property
     def keys(self) -> list[str]:

@@ -206,7 +206,8 @@ def branch(root: str, sweep: str, run_id: str, new: str) -> None:
         # The notes are the run's warnings. Only those about changed package versions carry over.
         notes = [note for note in saved.past.get("notes", ()) if note.startswith(OTHER_VERSIONS)]
         notes.append(f"rounds 1 to {saved.round} are those of {run_id}")
-        write(root, sweep, new, replace(saved, past={**saved.past, "notes": notes}, is_final=False))
+        past = {**saved.past, "notes": notes, "ends_shorter_run": True}
+        write(root, sweep, new, replace(saved, past=past, is_final=False))
 
 
 def copy(root: str, source: str, sweep: str, run_id: str) -> None:

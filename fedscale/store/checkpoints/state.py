@@ -101,11 +101,14 @@ def _scatter(
 
 
 def broadcast(block: Mapping[str, np.ndarray], count: int) -> Block:
-    """Expand each single-row array to `count` rows, one per client, as a read-only view."""
-    return {
-        name: value if len(value) == count else np.broadcast_to(value, (count, *value.shape[1:]))
-        for name, value in block.items()
-    }
+    """Expand each single-row array or tensor to `count` rows, as a read-only view."""
+    expanded: dict[str, Any] = dict(block)
+    for name, value in expanded.items():
+        if len(value) != count:
+            shape = count, *value.shape[1:]
+            is_array = isinstance(value, np.ndarray)
+            expanded[name] = np.broadcast_to(value, shape) if is_array else value.expand(shape)
+    return expanded
 
 
 def as_rows(block: Mapping[str, np.ndarray], ids: np.ndarray) -> Rows:
@@ -131,7 +134,6 @@ class ClientStore:
     """The parameters and other state of a range of clients, with common values stored once.
 
     Attributes:
-        shared: each tensor's value for the clients that have none of their own, in model order.
         private: the client-specific values, by tensor name.
         dropped: whether client-specific values were discarded since `mark_saved`.
     """
@@ -142,7 +144,7 @@ class ClientStore:
         With `spill`, per-client state beyond `MEMORY_BUDGET` goes to a temporary file.
         """
         self.clients = clients
-        self.shared: Block = {}
+        self._shared: Block = {}
         # A `RowTable` holds one entry's private rows, in memory or on disk. It is indexed by a
         # client's position, which is its ID minus `clients.start`. Its mask `present` marks the
         # positions that have a row.
@@ -153,9 +155,23 @@ class ClientStore:
         self.share(shared or {})
 
     @property
+    def shared(self) -> Block:
+        """Each tensor's value for the clients that have none of their own, in model order."""
+        return self._shared
+
+    @property
+    def names(self) -> list[str]:
+        """The names of all tensors, in model order."""
+        return list(self._shared)
+
+    def shared_arrays(self, names: Iterable[str]) -> Block:
+        """Return the values that `shared` has for `names`."""
+        return {name: self._shared[name] for name in names}
+
+    @property
     def row_bytes(self) -> int:
         """The size in bytes of all parameters and state of one client."""
-        return sum(value.nbytes for value in self.shared.values())
+        return sum(value.nbytes for value in self._shared.values())
 
     @property
     def private_row_bytes(self) -> int:
@@ -164,16 +180,21 @@ class ClientStore:
 
     def share(self, block: Mapping[str, np.ndarray]) -> None:
         """Set the tensors in `block` for all clients, discarding their client-specific values."""
-        for name, value in block.items():
+        for name in block:
             self._discard_rows(name)
+        self.set_defaults(block)
+
+    def set_defaults(self, block: Mapping[str, np.ndarray]) -> None:
+        """Set the tensors in `block` for the clients that have no value of their own."""
+        for name, value in block.items():
             # The array is copied only if it is not C-contiguous and writable already.
-            self.shared[name] = np.require(value, requirements=["C", "W"])
+            self._shared[name] = np.require(value, requirements=["C", "W"])
 
     def remove(self, prefix: str) -> None:
         """Remove the tensors whose names start with `prefix` from every client's state."""
-        for name in [name for name in self.shared if name.startswith(prefix)]:
+        for name in [name for name in self._shared if name.startswith(prefix)]:
             self._discard_rows(name)
-            del self.shared[name]
+            del self._shared[name]
 
     def _discard_rows(self, name: str) -> None:
         if name in self.private:
@@ -187,8 +208,8 @@ class ClientStore:
         elsewhere, so the store may keep them instead of copies.
         """
         for name, (ids, values) in select(rows, self.clients).items():
-            if name not in self.shared:  # A new entry is zero for all other clients.
-                self.shared[name] = np.zeros((1, *values.shape[1:]), values.dtype)
+            if name not in self._shared:  # A new entry is zero for all other clients.
+                self._shared[name] = np.zeros((1, *values.shape[1:]), values.dtype)
             if name not in self.private:
                 self.private[name] = self._new_table(values)
             else:
@@ -238,7 +259,7 @@ class ClientStore:
         in_range = (ids >= self.clients.start) & (ids < self.clients.stop)
         positions = ids[in_range] - self.clients.start
         result = {}
-        for name in self.shared if names is None else names:
+        for name in self._shared if names is None else names:
             table = self.private.get(name)
             if table is None:
                 continue

@@ -36,6 +36,18 @@ class Source:
 
 
 @dataclass(frozen=True)
+class SweepRequest:
+    """What a sweep's command has asked for, as far as it concerns the folder's other runs."""
+
+    seeds: list[int]
+    """Its seeds, without those that `--until` adds."""
+    states_seeds: bool
+    """Whether the user has chosen these seeds."""
+    other_rounds: dict[str, bool]
+    """The stored runs that it has left out for their number of rounds (True), or brought back."""
+
+
+@dataclass(frozen=True)
 class Command:
     """One invocation of a sweep or of a single run."""
 
@@ -54,6 +66,8 @@ class Command:
     """A hash of the sweep's definition, by which the same definition finds its runs again."""
     is_grid: bool = False
     """Whether the user, and no search, has chosen its runs."""
+    request: SweepRequest | None = None
+    """None for a single run, for tuning trials, and if it was not stored."""
 
     def precedes(self, start: str) -> bool:
         """Return whether the command began no later than a run's `start`, given in seconds."""

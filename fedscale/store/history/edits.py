@@ -3,6 +3,9 @@
 One is an *edit* of the other only if their records show that the source was edited. Otherwise they
 are *variants*, such as the models of a loop over widths. Variants are the *same model* if they
 differ only in the random draw of their initial weights.
+
+An edit needs evidence, because a missed edit only leaves an extra row, whereas a wrong guess hides
+a run.
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ _READ_OPTIONS = (
     *("data.label", "data.text", "data.client", "data.layout", "data.amounts"),
     *("data.masks", "data.mask_classes", "data.mask_ignore"),
     *("data.use_validation", "data.group_by", "data.keep_columns", "data.exclude_columns"),
-    *("data.split_column", "data.folds", "data.exact_labels"),
+    *("data.split_column", "data.folds", "data.exact_labels", "data.order_by"),
 )
 _OPTIONS = {
     DATA: _READ_OPTIONS,

@@ -45,6 +45,12 @@ def changed_versions(text: str) -> str:
     return ", ".join(f"{name} {value}" for name, value in stored.items() if now.get(name) != value)
 
 
+def has_other_python(text: str) -> bool:
+    """Return whether a stored run's `versions` name another minor version of Python."""
+    stored = json.loads(text).get("python", platform.python_version())
+    return tuple(stored.split(".")[:2]) != platform.python_version_tuple()[:2]
+
+
 @lru_cache(maxsize=1)
 def revision() -> str:
     """Return the git revision of the source tree, or "" when it is not a checkout."""

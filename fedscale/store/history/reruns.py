@@ -104,6 +104,11 @@ def may_have_versions(runs: pd.DataFrame) -> bool:
     return bool(hashes_vary) or any(name.endswith(".code") for name in runs.columns)
 
 
+def key_varies(runs: pd.DataFrame) -> bool:
+    """Return whether the runs' noise comes from several privacy keys, or partly from the seed."""
+    return bool((runs.filter(["privacy.sha256"]).nunique(dropna=False) > 1).any())
+
+
 def evaluation_varies(rows: pd.DataFrame) -> bool:
     """Return whether the rows of a result table differ in their evaluation settings."""
     return bool((rows.filter(["eval_every", "data.eval_size"]).nunique() > 1).any())
@@ -116,12 +121,13 @@ def judge(
     preferred: Sequence[str],
     trials: Mapping[str, Trial],
     tuned_keys: Mapping[str, Collection[str]],
+    requested: Mapping[str, str],
 ) -> Verdict:
     """Decide which of the `runs` a rerun has replaced.
 
     `_replaced_by_versions` decides between different `versions`. Among runs that differ only in
-    their evaluation settings, a completed one is kept: the one that a sweep asked for last, or else
-    the latest.
+    their evaluation settings or privacy key, a completed one is kept: the one that a command asked
+    for last, or else the latest. `requested` has the time of that command by run ID.
 
     A search finds other values for other code. `trials` therefore has the search of each run ID,
     and `tuned_keys` has the settings that tuning chose for each run.
@@ -135,7 +141,8 @@ def judge(
     ]
     replaced = _replaced_by_versions(corrected, lineages)
     kept = [run for run in corrected if run.id not in replaced]
-    kept.sort(key=lambda run: (run.is_completed, ranks[run.evaluation], run.start))
+    kept.sort(key=lambda run: (requested.get(run.id, run.start), run.start))
+    kept.sort(key=lambda run: (run.is_completed, ranks[run.evaluation]))
     by_seed = {}
     for run in kept:
         hashes = tuple(version.code for version in run.versions)

@@ -21,10 +21,10 @@ class PresetArguments(NamedTuple):
 def as_preset(text: str) -> PresetArguments | None:
     """Return the arguments for a configuration of the first release, and None for any other."""
     tree = old_settings.parse_config(text)
-    return first_release_preset(tree) if old_settings.is_first_release(tree) else None
+    return _first_release_preset(tree) if old_settings.is_first_release(tree) else None
 
 
-def first_release_preset(tree: Mapping[str, Any]) -> PresetArguments:
+def _first_release_preset(tree: Mapping[str, Any]) -> PresetArguments:
     """Return the arguments that give the equivalent of the first release's nested settings."""
     flat = dict(leaves(tree))
     kept = without(flat, "method", "scale", "cpus_per_worker", "backbone.sha256")

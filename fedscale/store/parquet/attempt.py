@@ -11,7 +11,10 @@ import secrets
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from operator import itemgetter
 from typing import Any
+
+import pyarrow.compute as pc
 
 from fedscale.store.checkpoints import checkpoint, checkpoint_files
 from fedscale.store.checkpoints.checkpoint_files import CheckpointFiles
@@ -19,9 +22,9 @@ from fedscale.store.copying import drop_rounds_after
 from fedscale.store.io import files
 from fedscale.store.parquet import packs, reading, store
 from fedscale.store.parquet.index import ATTEMPT
-from fedscale.store.parquet.listing import LIVE, folder_of, result_file_name
-from fedscale.store.parquet.schemas import check_names, update_run_row
-from fedscale.store.parquet.tables import concatenate_tables, write
+from fedscale.store.parquet.listing import LIVE, folder_of, list_live_files, result_file_name
+from fedscale.store.parquet.schemas import ROW_KEYS, check_names, update_run_row
+from fedscale.store.parquet.tables import concatenate_tables, read_file, write
 
 _COUNTER_DIGITS = 12
 
@@ -120,3 +123,19 @@ class Attempt:
             store.require_record(self._system, self._run_folder, self.id)
         name = result_file_name(table, self.id, first, last)
         write(self._system, f"{self._run_folder}/{name}", arrow_rows)
+
+    def amend_last_round(self, table: str, rows: Sequence[Mapping[str, Any]]) -> None:
+        """Change values in the last round that the attempt has taken over.
+
+        Each of the `rows` has the columns that identify it, and those that change.
+        """
+        own_files = list_live_files(self._system, self._run_folder, table)
+        (file,) = (file for file in own_files if file.attempt == self.id)
+        stored = read_file(self._system, table, file)
+        is_last = pc.field("round") == file.last
+        row_key = itemgetter(*ROW_KEYS[table])
+        changes = {row_key(row): row for row in rows}
+        last_rows = stored.filter(is_last).drop_columns("run_id").to_pylist()
+        amended = [{**row, **changes[row_key(row)]} for row in last_rows]
+        new_rows, _, _ = store.checked_rows(self.run_id, table, amended)
+        write(self._system, file.path, concatenate_tables([stored.filter(~is_last), new_rows]))

@@ -124,6 +124,22 @@ class RunIndex:
         """The last outdated attempt of each run that `--fresh` has been applied to."""
         return replacements.read(self.listing.system, self.listing.folder)
 
+    @cached_property
+    def outdated(self) -> set[str]:
+        """The runs, with any status, whose chosen copy precedes a `--fresh` that applies to it."""
+        return self._chosen_up_to(self.outdated_attempts)
+
+    @cached_property
+    def retired(self) -> set[str]:
+        """The outdated runs that a later command has not asked for."""
+        listing = self.listing
+        attempts = replacements.read(listing.system, listing.folder, only_retired=True)
+        return self._chosen_up_to(attempts)
+
+    def _chosen_up_to(self, attempts: Mapping[str, str]) -> set[str]:
+        run_ids = attempts.keys() & self.chosen.keys()
+        return {run_id for run_id in run_ids if self.chosen[run_id].attempt <= attempts[run_id]}
+
     def awaits_replacement(self, run_id: str) -> bool:
         """Return whether a run's completed copy counts only until its replacement has finished."""
         copy = self.chosen.get(run_id)

@@ -136,7 +136,11 @@ def open_runs(place: Place) -> _StoredRuns:
         raise
     if not len(stored_runs):
         raise _not_a_sweep(place)
-    return _StoredRuns(index, frames.sort_runs(with_defaults(stored_runs), stored_runs))
+    return _StoredRuns(index, _sorted_runs(stored_runs))
+
+
+def _sorted_runs(stored_runs: pa.Table) -> pd.DataFrame:
+    return frames.sort_runs(with_defaults(stored_runs), stored_runs)
 
 
 def _not_a_sweep(place: Place) -> StoreError:

@@ -2,6 +2,9 @@
 
 Each file in `_fresh/` maps run IDs to the ID of their last outdated attempt. Later attempts are
 the run's replacement. The files never change, so those of two folders can be put together.
+
+An outdated run is *retired* once a command has finished without asking for it. It then no longer
+counts, because no replacement is on its way.
 """
 
 from __future__ import annotations
@@ -19,6 +22,8 @@ from fedscale.store.io import files
 from fedscale.store.parquet.listing import DamagedFileError
 
 _FOLDER = "_fresh"
+_RETIRED = "retired-"
+"""The start of the names of the files that list retired runs."""
 
 are_shown = ContextVar("are_shown", default=False)
 """Whether a replacement counts even before it has finished."""
@@ -32,17 +37,18 @@ def shown() -> AbstractContextManager[None]:
     return set_temporarily(are_shown, value=True)
 
 
-def record(place: files.Place, last_outdated: Mapping[str, str]) -> None:
+def record(place: files.Place, last_outdated: Mapping[str, str], *, retires: bool = False) -> None:
     """Declare the attempts of some runs outdated, up to the given one of each."""
-    content = json.dumps(last_outdated).encode()
-    files.write_bytes(place, f"{_FOLDER}/{uuid.uuid4().hex}.json", content)
+    name = f"{_RETIRED if retires else ''}{uuid.uuid4().hex}.json"
+    files.write_bytes(place, f"{_FOLDER}/{name}", json.dumps(last_outdated).encode())
 
 
-def read(system: fs.FileSystem, folder: str) -> dict[str, str]:
+def read(system: fs.FileSystem, folder: str, *, only_retired: bool = False) -> dict[str, str]:
     """Return the last outdated attempt of each run that has one."""
     last_outdated: dict[str, str] = {}
     for entry in files.list_folder(system, f"{folder}/{_FOLDER}", files_only=True):
-        if entry.base_name.startswith("."):
+        is_wanted = entry.base_name.startswith(_RETIRED) or not only_retired
+        if entry.base_name.startswith(".") or not is_wanted:
             continue
         try:
             recorded = dict(json.loads(files.get(system, entry.path) or b""))

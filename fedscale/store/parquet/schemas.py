@@ -38,6 +38,8 @@ CONDITIONS = {
     "local.random_crop": "random cropping",
     "local.random_flip": "random flipping",
     "augment.name": "the augmentation",
+    "batch_transform.name": "the batch transform",
+    "loss.name": "the choice of loss",
 }
 """The settings that the `runs` column `ignored_conditions` may list, with the words for each."""
 

@@ -1,4 +1,4 @@
-"""State a sweep's GPU-hours and core-hours before any data is downloaded or any step is timed.
+"""State a sweep's GPU-hours and GPU memory before any data is downloaded or any step is timed.
 
 The figures come from the cost model in `operations`.
 """
@@ -10,9 +10,9 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from fedscale.config import ConfigError, RunConfig
+from fedscale.config import ConfigError, RunConfig, gpu_share
 from fedscale.core.durations import HOUR
-from fedscale.data.catalogue import CATALOGUE
+from fedscale.sweep.estimates import rates
 from fedscale.sweep.estimates.schedule import Wave
 
 if TYPE_CHECKING:
@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
 LONG_CORE_HOURS = 1.0
 """A sweep that needs less is not worth renting hardware for."""
+MIN_LONG_PASSES = 5_000
+"""With fewer forward passes, even a ViT-B/16 needs less, so no model is built to find out."""
 MAX_COUNTED_RUNS = 500
 """A larger sweep is estimated from a random sample of this many runs."""
 SMALL_EVAL_SIZE = 500
@@ -42,28 +44,37 @@ def remaining_work(
 
 
 def describe(work: Sequence[Wave], only_if_long: bool = True) -> list[str]:
-    """Return lines on the hours that `work` needs; none if a model or dataset has unknown cost."""
-    from fedscale.sweep.estimates import operations
+    """Return lines on the hours and the GPU memory that `work` needs."""
+    if not work:
+        return []
+    from fedscale.sweep.estimates import gpu_memory, model_cost, operations
 
     num_runs = sum(wave.size for wave in work)
     counted = sample(work)
-    is_known = all(
-        run.data.name in CATALOGUE and operations.forward_flops(run) for run, _ in counted
+    runs = [run for run, _ in counted]
+    most_passes = max(
+        operations.training_passes(run) + operations.evaluation_passes(run) for run in runs
     )
-    if not counted or not is_known:
+    if only_if_long and num_runs * most_passes < MIN_LONG_PASSES:
         return []
+    for run in runs:
+        if cause := model_cost.why_unknown(run):
+            line = f"the GPU-hours are unknown, because {run.backbone.as_setting} failed: {cause}"
+            return [] if only_if_long else [line]
     core_hours = num_runs * _mean_hours(counted, is_gpu=False)
     is_long = core_hours >= LONG_CORE_HOURS
     if only_if_long and not is_long:
         return []
     gpu_hours = num_runs * _mean_hours(counted, is_gpu=True)
-    line = (
+    lines = [
         f"estimated computing for {num_runs:,} runs: {_rounded(gpu_hours)} GPU-hours, or "
-        f"{_rounded(core_hours)} core-hours without a GPU (from counting operations, assuming "
-        f"{operations.GPU_FLOPS / 1e12:g} TFLOPS per GPU and "
-        f"{operations.CORE_FLOPS / 1e9:g} GFLOPS per core)"
-    )
-    return [line, *_advice(counted)] if is_long else [line]
+        f"{_rounded(core_hours)} core-hours without a GPU (an estimate from counting operations, "
+        f"which no GPU has confirmed; it assumes {rates.GPU_FLOPS / 1e12:g} TFLOPS per GPU and "
+        f"{rates.CORE_FLOPS / 1e9:g} GFLOPS per core)"
+    ]
+    if all(gpu_share(run.gpus_per_worker) for run in runs):
+        lines.append(gpu_memory.describe(runs, num_runs))
+    return [*lines, *_advice(counted)] if is_long else lines
 
 
 def sample(work: Sequence[Wave]) -> Sequence[Wave]:

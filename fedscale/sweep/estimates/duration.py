@@ -98,8 +98,8 @@ def preview(
     else:
         estimate, failure = _estimate_for_dry_run(plan, pending, schedule, load)
     work = computing.remaining_work(plan, pending, validation_waves)
-    estimate += computing.describe(work, only_if_long=bool(estimate))
-    text = "\n".join(estimate) or f"the duration could not be estimated: {failure}"
+    estimate = estimate or [f"this machine's duration could not be estimated: {failure}"]
+    text = "\n".join([*estimate, *computing.describe(work, only_if_long=False)])
     return [status, *download_lines, text]
 
 

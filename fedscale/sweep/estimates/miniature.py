@@ -23,6 +23,7 @@ from fedscale.core.lazy import with_float32_default
 from fedscale.data.catalogue import Dataset
 from fedscale.data.partition.client_splits import ClientPartition
 from fedscale.data.partition.partitioning import Partition, count_labels
+from fedscale.data.sampling import epoch_lengths
 from fedscale.engine import client_actors, problems
 from fedscale.engine.orchestrator import RoundOrchestrator
 from fedscale.regimes.base import cohort_size
@@ -143,7 +144,7 @@ class Miniature:
 
     Attributes:
         problem: The loaded dataset, with any pretrained weights.
-        client_sizes: The number of training samples of each client in the real run.
+        client_sizes: The number of samples per epoch of each client in the real run.
         real_size: The size of the real run, with the mean of `client_sizes`.
         evaluation_factor: The number of models that the real run evaluates, divided by the number
             that the miniature evaluates.
@@ -167,8 +168,8 @@ class Miniature:
         # the list. Without it, such a key would be an error.
         inapplicable: list[str] = []
         self.run = run.replace(layout | evaluation, inapplicable)
-        partition, _ = problems.partition_data(self.run, problem.dataset)
-        self.client_sizes = partition.sizes
+        _, client_stats = problems.partition_data(self.run, problem.dataset)
+        self.client_sizes = epoch_lengths(client_stats)
         self.real_size = Size(
             clients_per_round=cohort_size(run),
             samples_per_client=math.ceil(self.client_sizes.mean()),
@@ -193,7 +194,10 @@ class Miniature:
         dataset = self.problem.dataset
         last_test_row = self.real_size.test_samples - 1
         test_rows = np.linspace(0, last_test_row, size.test_samples).round().astype(np.int64)
-        dataset = replace(dataset, test=dataset.test.at(test_rows))
+        train = dataset.train
+        if train._sampling is not None:  # `size` already has the length of an epoch.
+            train = replace(train, _sampling=None)
+        dataset = replace(dataset, train=train, test=dataset.test.at(test_rows))
         problem = replace(self.problem, dataset=dataset)
 
         started = time.perf_counter()

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from rich.filesize import decimal
 
 from fedscale.config import RunConfig
-from fedscale.engine.footprint import PayloadSizes
+from fedscale.engine.footprint import PayloadSizes, averaged_bytes
 from fedscale.engine.problems import EVALUATED_CLIENTS
 from fedscale.local.optimizers import SGD, Adam
 from fedscale.regimes.base import cohort_size
@@ -85,6 +85,7 @@ def _checkpoint_bytes(run: RunConfig, sizes: PayloadSizes) -> float:
         own_bytes = num_clients * (1 - never_sampled) * (sizes.private - unsaved_bytes)
     else:
         own_bytes = num_clients * client_bytes if run.rounds else 0
+    own_bytes += averaged_bytes(run, sizes, num_clients)
     label_count_bytes = _INTEGER_BYTES * num_clients * (1 + state_sizes.num_classes(run))
     num_copies = 2 if run.early_stopping else 1  # Early stopping also keeps the best round.
     return num_copies * (client_bytes + own_bytes) + label_count_bytes

@@ -9,7 +9,6 @@ from fedscale.core.part import Part
 from fedscale.engine import extension
 from fedscale.models.full.custom import ModuleBackbone
 from fedscale.store.checkpoints.checkpoint import Checkpoint
-from fedscale.sweep.estimates.sample_counts import split_size
 
 
 def why_restart(run: RunConfig, length: int) -> str:
@@ -42,8 +41,8 @@ def why_restart(run: RunConfig, length: int) -> str:
         return "the secret noise depends on rounds"
     if length % run.eval_every:
         return f"round {length} is not a multiple of eval_every={run.eval_every}"
-    if _may_evaluate_subset(run):
-        return "with data.eval_size, only the last round is evaluated on all samples"
+    if run.data.eval_size and (run.early_stopping or run.privacy):
+        return "the last round cannot be evaluated again on data.eval_size samples"
     return ""
 
 
@@ -62,15 +61,3 @@ def why_custom_code_restarts(run: RunConfig, shorter: Checkpoint) -> str:
 
 def _blame(parts: Sequence[Part], obstacle: str) -> str:
     return f"the custom {' or '.join(part.as_setting for part in parts)} {obstacle}"
-
-
-def _may_evaluate_subset(run: RunConfig) -> bool:
-    """Return whether `data.eval_size` may be smaller than the set on which a run is evaluated."""
-    data = run.data
-    if not data.eval_size:
-        return False
-    # The size is known here only for the test set of a built-in dataset. It is unknown for custom
-    # or synthetic data (which has `dataset_metadata`), a validation set and local test sets.
-    if data.dataset_metadata or data.validation or data.client_splits.local_test:
-        return True
-    return bool(data.eval_size < split_size(run, train=False))

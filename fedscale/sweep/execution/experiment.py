@@ -304,7 +304,9 @@ class _Relay(Searcher):
     def must_stop(self) -> bool:
         """Look at the cluster every few seconds, and return whether the experiment must end."""
         is_due = time.monotonic() - self._refreshed_at > backlog.REFRESH_S
-        if is_due:
+        if ray_internals.has_own_raylet_died():
+            self.retries.stop_reason = "Ray's node on this machine has died; check its free memory"
+        elif is_due:
             self._refreshed_at = time.monotonic()
             self._watch_nodes()
             self.watchdog.check()

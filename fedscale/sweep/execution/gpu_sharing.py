@@ -75,6 +75,13 @@ def plan_gpus(
     return GpuPlan(share, parallel_runs, description)
 
 
+def max_workers_per_gpu(model_bytes: int, gpu_bytes: float, by_cpus: float) -> int:
+    """Return how many workers "auto" puts on a GPU whose CPUs suffice for `by_cpus` of them."""
+    if not 0 < model_bytes <= SMALL_MODEL_BYTES:
+        return 1
+    return max(1, int(min(MAX_WORKERS_PER_GPU, gpu_bytes // WORKER_GPU_BYTES, by_cpus)))
+
+
 def _is_small_model(budget: MemoryBudget | None) -> bool:
     return budget is not None and 0 < budget.model_bytes <= SMALL_MODEL_BYTES
 
@@ -100,10 +107,10 @@ def _automatic_share(
 
     The share is `default_share`, unless the model is small and more workers can use each GPU.
     """
-    if not _is_small_model(budget):
+    if budget is None or not _is_small_model(budget):
         advice = "; if several runs fit into a GPU's memory, set gpus_per_worker=0.5 or less"
         return default_share, advice
-    workers_per_gpu = _workers_per_gpu(plan, nodes, runs_in_memory)
+    workers_per_gpu = _workers_per_gpu(plan, nodes, budget, runs_in_memory)
     # `gpu_share` takes the text of a fraction, and rounds it down to Ray's resolution of 0.0001.
     small_model_share = gpu_share(str(1 / workers_per_gpu))
     if small_model_share >= default_share:
@@ -113,14 +120,15 @@ def _automatic_share(
     return small_model_share, "; the model is small; gpus_per_worker=1 turns sharing off"
 
 
-def _workers_per_gpu(plan: Plan, nodes: Sequence[capacity.Machine], runs_in_memory: float) -> int:
+def _workers_per_gpu(
+    plan: Plan, nodes: Sequence[capacity.Machine], budget: MemoryBudget, runs_in_memory: float
+) -> int:
     """Return how many workers of a small model share a GPU.
 
     The number is limited by the GPU's memory, the CPUs beside it, and the sweep's remaining work.
     """
     widest_run = plan.widest
     gpu_bytes = smallest_gpu_memory(plan.address)
-    by_memory = gpu_bytes // WORKER_GPU_BYTES
 
     # Ray fills one GPU before the next. If a GPU had room for more workers than the CPUs can run or
     # the sweep needs, the workers would gather on the first GPUs and leave the others idle.
@@ -135,7 +143,8 @@ def _workers_per_gpu(plan: Plan, nodes: Sequence[capacity.Machine], runs_in_memo
     by_demand = num_workers / _count_gpus(nodes)
 
     # Demand is rounded up: five workers on two GPUs need room for three workers on each.
-    return max(1, math.ceil(min(MAX_WORKERS_PER_GPU, by_memory, by_cpus, by_demand)))
+    limit = max_workers_per_gpu(budget.model_bytes, gpu_bytes, by_cpus)
+    return max(1, math.ceil(min(limit, by_demand)))
 
 
 def _count_gpus(nodes: Sequence[capacity.Machine]) -> int:

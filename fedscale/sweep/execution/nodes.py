@@ -1,4 +1,8 @@
-"""Keep track of which nodes can take runs, from their checks and from how their runs end."""
+"""Keep track of which nodes can take runs, from their checks and from how their runs end.
+
+A label selector keeps runs off the bad nodes. It does not list the good ones, because the
+autoscaler could then add none.
+"""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ the `Plan` test the winners.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -21,17 +21,19 @@ from fedscale.cluster import output
 from fedscale.cluster.output import in_notebook
 from fedscale.config.subsets import subset_note
 from fedscale.identity.fingerprint import pin_fingerprints
-from fedscale.store import activity
-from fedscale.store.io import retries
+from fedscale.store import activity, planned
+from fedscale.store.history.commands import SweepRequest
+from fedscale.store.io import files, retries
 from fedscale.store.searches import inherited
 from fedscale.sweep.estimates import dry_run
-from fedscale.sweep.execution import outage, unfinished
+from fedscale.sweep.execution import outage, steering, unfinished
 from fedscale.sweep.execution.interrupt import STOPPED, StopHandler
 from fedscale.sweep.execution.outcomes import RESULT_STATUSES
 from fedscale.sweep.leaderboards import stored_baselines
 from fedscale.sweep.options import FAILED
 from fedscale.sweep.output import summary
-from fedscale.sweep.planning import code_record, starting_values
+from fedscale.sweep.planning import code_record, planned_record, starting_values
+from fedscale.sweep.planning.other_versions import OtherVersions
 from fedscale.sweep.planning.plan import ABORTED, Plan
 from fedscale.sweep.tuning.tuning_plan import TuningPlan
 
@@ -115,8 +117,9 @@ def _train(
         with (
             stop.immediate(),  # In this block, Ctrl-C, SIGTERM and SIGHUP raise KeyboardInterrupt.
             plan.only_writer(),  # The results folder is locked against other sweeps.
+            _steering(plan, tuning, stop),
             _replacing_runs(plan, tuning, console, stop),
-            code_record.record(plan),
+            code_record.record(plan, _compare_with_stored_runs(plan)),
             code_record.record(tuning) if tuning else nullcontext(),
             activity.recorded(
                 plan.folder, partial(_stop_reason, plan, tuning, stop), lambda: plan.ledger.lost
@@ -147,19 +150,50 @@ def _train(
 
 
 @contextmanager
+def _steering(plan: Plan, tuning: TuningPlan | None, stop: StopHandler) -> Iterator[None]:
+    """Let other commands see the planned runs, and stop them, from the start."""
+    phases = [tuning, plan] if tuning else [plan]
+    with ExitStack() as stack:
+        for phase in phases:
+            stack.enter_context(steering.steerable(phase.folder, lambda: plan.ledger.lost))
+            if plan.request.train:
+                planned.write(phase.folder, planned_record.describe(phase))
+        yield
+    if plan.request.train and not _stop_reason(plan, tuning, stop):
+        for phase in phases:
+            with suppress(files.StoreError):  # The next command replaces the file.
+                planned.remove(phase.folder)
+
+
+def _compare_with_stored_runs(plan: Plan) -> SweepRequest:
+    """Note which stored runs the command leaves out or outdates, and return its record."""
+    request = plan.request
+    versions = OtherVersions(plan)
+    other_rounds = versions.with_other_rounds() if plan._reports_other_runs else {}
+    plan.progress.other_rounds = {run_id for run_id, is_other in other_rounds.items() if is_other}
+    if request.fresh and plan._reports_other_runs:
+        plan.progress.outdated_versions = versions.outdated_by_fresh()
+    return SweepRequest(list(request.seeds), request._states_seeds, other_rounds)
+
+
+@contextmanager
 def _replacing_runs(
     plan: Plan, tuning: TuningPlan | None, console: Console, stop: StopHandler
 ) -> Iterator[None]:
-    """Set damaged runs aside before training, and afterwards delete those of replaced searches."""
+    """Set damaged runs aside before training, and afterwards drop those that stay outdated."""
     phases = [tuning, plan] if tuning else [plan]
     if plan.request.train:
         for phase in phases:
             phase.ledger.set_aside_damaged(console)
     yield
     has_tested = plan.progress.has_winners or not tuning
-    if plan.request.fresh and has_tested and not _stop_reason(plan, tuning, stop):
-        for phase in filter(_has_finished, phases):
+    if not (plan.request.train and has_tested) or _stop_reason(plan, tuning, stop):
+        return
+    for phase in phases:
+        if plan.request.fresh and _has_finished(phase):
             phase.ledger.remove_unrepeated(phase.run_ids)
+        with suppress(files.StoreError):  # The summary reports unreadable results.
+            phase.ledger.retire_unrequested(phase.run_ids)
 
 
 def _has_finished(plan: Plan) -> bool:

@@ -43,6 +43,10 @@ class Progress:
     """Summary lines of a finished search."""
     untested: list[str] = field(default_factory=list)
     """A message for each grid point at which tuning found no working configuration."""
+    other_rounds: set[str] = field(default_factory=set)
+    """IDs of the stored runs that the command leaves out for their number of rounds."""
+    outdated_versions: set[str] = field(default_factory=set)
+    """IDs of the stored runs that `--fresh` has yet to mark as outdated, before any run starts."""
     has_winners: bool = False
     """Whether tuning has ended, and has replaced the grid with the runs of its winners."""
 

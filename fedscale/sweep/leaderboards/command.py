@@ -23,9 +23,8 @@ from fedscale.config.presets import check_method
 from fedscale.data.builtin import layouts
 from fedscale.store.searches import caveats
 from fedscale.store.searches.baselines import Baselines
-from fedscale.sweep.command import is_typed
 from fedscale.sweep.leaderboards import board_text
-from fedscale.sweep.options import Seeds
+from fedscale.sweep.options import Seeds, is_typed
 from fedscale.sweep.planning.request import MAX_RUNS, Request
 
 _UNWRAPPED_WIDTH = 1000

@@ -49,6 +49,7 @@ def run(final: Plan, stored: Baselines) -> tuple[int, dict[str, float]]:
         stored: The leaderboard, which has the results of the first searches.
     """
     from fedscale.sweep import tune_runner
+    from fedscale.sweep.execution.steering import steerable
     from fedscale.sweep.tuning import tuning_stage
 
     final = final._for_this_attempt()
@@ -60,7 +61,7 @@ def run(final: Plan, stored: Baselines) -> tuple[int, dict[str, float]]:
     trial_stages = tuning_stage.validate(plan, final, console, stop, ray_session)
     try:
         # Within `immediate()`, SIGTERM raises KeyboardInterrupt, as Ctrl-C does.
-        with stop.immediate(), ray_session:
+        with stop.immediate(), ray_session, steerable(plan.folder, lambda: plan.ledger.lost):
             plan.attempt.begin()
             tune_runner.run_all(trial_stages, stop)  # The results go into `plan.searches`.
     except KeyboardInterrupt:

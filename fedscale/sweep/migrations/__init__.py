@@ -1,1 +1,1 @@
-"""Resume and reuse the runs that older releases stored."""
+"""Set aside the stored runs and searches that a correction has invalidated."""

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from fedscale.config.recording import custom_components, recording
 from fedscale.core.part import Part
 from fedscale.identity.snapshot import take_snapshot
-from fedscale.store.history.commands import COMMANDS
+from fedscale.store.history.commands import COMMANDS, SweepRequest
 from fedscale.store.history.versions import Version, of_runs
 from fedscale.store.io import files
 from fedscale.store.searches import trials
@@ -20,11 +20,16 @@ from fedscale.sweep.planning.plan import Plan
 
 
 @contextmanager
-def record(plan: Plan) -> Iterator[None]:
+def record(plan: Plan, request: SweepRequest | None = None) -> Iterator[None]:
     """Return the context in which a plan trains. No completed run may have been skipped yet."""
     is_grid = not (plan.request.tune or plan.space)
     with recording(
-        plan.folder, plan.every, lambda: plan.run_ids, _experiment_hash(plan), is_grid=is_grid
+        plan.folder,
+        plan.every,
+        lambda: plan.run_ids,
+        _experiment_hash(plan),
+        is_grid=is_grid,
+        request=request,
     ):
         try:
             yield

@@ -58,4 +58,5 @@ def _count_comparisons(plan: Plan) -> int:
         if run.seed == plan.request.seeds[0]
     ]
     runs = pd.DataFrame(rows)
-    return differences.count_comparisons(runs, varying_keys(runs))
+    keys = varying_keys(runs)
+    return differences.count_comparisons(runs, differences.comparisons(runs, keys), keys)

@@ -31,8 +31,6 @@ from fedscale.store.parquet import damage, packs, reading, replacements
 from fedscale.store.parquet.listing import folder_of, list_results
 from fedscale.sweep.execution.continuation import why_custom_code_restarts, why_restart
 from fedscale.sweep.migrations import set_aside
-from fedscale.sweep.migrations.first_release import upgrade
-from fedscale.sweep.migrations.older_runs import match_older_runs
 from fedscale.sweep.output.counting import counted
 from fedscale.sweep.planning import replaced_images
 
@@ -129,18 +127,6 @@ class Ledger:
     def invalidated(self) -> dict[str, str]:
         """Why each stored run that a correction or replaced images affect must start over."""
         return {} if self.fresh else _invalidated_in(self._folder)
-
-    def _reread_invalidated(self) -> None:
-        """Discard `invalidated` after a migration, which may have changed run IDs."""
-        vars(self).pop("invalidated", None)
-
-    def adopt_older_runs(self, runs: Collection[RunConfig], stored: pd.DataFrame) -> list[str]:
-        """Reuse what the table `stored` has of `runs` under other IDs; return lines to print."""
-        valid = stored[~stored["run_id"].isin(list(self.invalidated))]
-        messages = match_older_runs(*self.place, runs, valid)
-        if messages:
-            self._reread_invalidated()
-        return messages
 
     def invalidated_elsewhere(self, sweep: str) -> set[str]:
         """Return the IDs of the invalidated runs of another sweep in the results folder."""
@@ -249,8 +235,10 @@ class Ledger:
             return [], {}
         found = {sweep: run_ids & wanted.keys() for sweep, run_ids in self._other_sweeps.items()}
         found_ids = set[str]().union(*found.values())
+        if found_ids:
+            found_ids -= replacements.read(*folder_of(*self.place)).keys()
         for sweep, run_ids in found.items():
-            if run_ids:  # A run with the same ID may have been trained on other images.
+            if run_ids:
                 found_ids -= self._replaced_elsewhere(sweep)
         json_by_id = {
             run_id: wanted[run_id].json_text()
@@ -260,12 +248,15 @@ class Ledger:
         return source_sweeps, json_by_id
 
     def _replaced_elsewhere(self, sweep: str) -> set[str]:
-        """Return the IDs of another sweep's runs whose built-in images have been replaced."""
+        """Return the IDs of another sweep's runs that `--fresh` or other images have outdated."""
         if sweep not in self._replaced_by_sweep:
             self._replaced_by_sweep[sweep] = set()
             with suppress(files.StoreError):  # Nothing can be copied from it either.
                 folder = files.join(self.place[0], sweep)
-                self._replaced_by_sweep[sweep] = set(replaced_images.in_folder(folder))
+                self._replaced_by_sweep[sweep] = {
+                    *replaced_images.in_folder(folder),
+                    *_outdated_by_fresh(folder),
+                }
         return self._replaced_by_sweep[sweep]
 
     @cached_property
@@ -295,13 +286,15 @@ class Ledger:
         """
         self.set_aside(run.run_id for run in runs)
         stored_ids = {run.run_id for run in runs} & self._existing_ids
+        if self.fresh:
+            self._forbid_copies({run.run_id for run in runs} - stored_ids)
         if stored_ids:
             self._packer = None  # The steps below may change the packs.
             self._prepare_replacements(stored_ids)
         # The other stored runs resume if they have a usable checkpoint, and are deleted otherwise.
         stored_ids -= self.outdated_attempts.keys()
         if stored_ids and not self.fresh:
-            self._prepare_to_resume(stored_ids)
+            self._prepare_to_resume(stored_ids - _outdated_by_fresh(self._folder))
         self._delete(stored_ids - self.begun.keys())
 
         # The runs that would start from round 1 may instead continue a shorter run in `done`.
@@ -334,6 +327,33 @@ class Ledger:
         if last_attempts:
             replacements.record(self._folder, last_attempts)
             self.outdated_attempts.update(last_attempts)
+
+    def _forbid_copies(self, run_ids: set[str]) -> None:
+        """Keep a resumed command from copying other sweeps' runs, which precede `--fresh`."""
+        found_ids = set[str]().union(*(run_ids & each for each in self._other_sweeps.values()))
+        if found_ids:
+            replacements.record(self._folder, dict.fromkeys(found_ids, ""))
+
+    def outdate(self, run_ids: Collection[str]) -> None:
+        """Keep stored runs from being reused, resumed or extended, without deleting anything."""
+        if not run_ids:
+            return
+        copies = reading.read_index(self._folder).copies
+        last_attempts = {
+            run_id: max(copy.attempt for copy in copies[run_id])
+            for run_id in copies.keys() & run_ids
+        }
+        replacements.record(self._folder, last_attempts)
+
+    def retire_unrequested(self, requested_ids: Collection[str]) -> None:
+        """Take the outdated runs out of the tables, unless the finished command asked for them."""
+        unrequested_ids = _outdated_by_fresh(self._folder).difference(requested_ids)
+        if not unrequested_ids:
+            return
+        index = reading.read_index(self._folder)
+        if run_ids := unrequested_ids - index.retired:
+            attempts = {run_id: index.outdated_attempts[run_id] for run_id in run_ids}
+            replacements.record(self._folder, attempts, retires=True)
 
     def remove_unrepeated(self, repeated_ids: Collection[str]) -> None:
         """Delete the outdated runs of a replaced search that the new search has not repeated."""
@@ -443,10 +463,6 @@ class Ledger:
         """
         if self.lost:
             return
-        if run_ids is None:
-            with suppress(files.StoreError):  # The next read reports the error.
-                upgrade(*self.place)
-            self._reread_invalidated()
         # After an error, or after packing the whole sweep, the packer's knowledge of the packs is
         # out of date. It is therefore taken out here, and put back only if `add_live` succeeds.
         packer = self._packer
@@ -462,6 +478,13 @@ class Ledger:
                 self._packer = packer
         except files.StoreError as error:  # for example, a full disk; the files remain readable
             console.print(f"results could not be compacted and remain in {packs.LIVE}: {error}")
+
+
+def _outdated_by_fresh(folder: str) -> set[str]:
+    """Return the stored runs, with any status, that `--fresh` has outdated and not replaced."""
+    if not replacements.read(*files.locate(folder)) or not reading.is_sweep(folder):
+        return set()
+    return reading.read_index(folder).outdated
 
 
 def _invalidated_in(folder: str) -> dict[str, str]:

@@ -37,7 +37,7 @@ from fedscale.sweep.execution.compaction import Compaction
 from fedscale.sweep.execution.requeue import Attempt
 from fedscale.sweep.execution.state import Progress
 from fedscale.sweep.migrations import searches, set_aside
-from fedscale.sweep.planning import computed_values, reuse, search_split
+from fedscale.sweep.planning import computed_values, default_seeds, reuse, search_split
 from fedscale.sweep.planning.ledger import Ledger
 from fedscale.sweep.planning.metric_choice import MetricChoice
 from fedscale.sweep.planning.other_keys import describe_other_keys
@@ -151,8 +151,15 @@ class Plan:
         folder = files.join(request.results, sweep.name)
         listing_error = ""
         default_notes: list[str] = []
+        seed_notes: list[str] = []
         if request.search == "grid":  # The values of a search are part of its identity.
             try:
+                if not request._states_seeds:
+                    seeds = default_seeds.of_sweep(folder, request, sweep.methods)
+                    if seeds != request.seeds:
+                        listed = ",".join(map(str, seeds))
+                        seed_notes.append(f"using the seeds of this sweep's stored runs: {listed}")
+                    request = replace(request, seeds=seeds)
                 sweep.axes = computed_values.as_stored(sweep, request, folder)
             except files.StoreError as error:
                 listing_error = str(error)
@@ -169,7 +176,7 @@ class Plan:
             address = sessions.resolve(request.address)
             plan = Plan(sweep, request, base=base, space=space, address=address, grid=grid)
             plan._metric_choice.check()
-            plan.notes = (*notes, *default_notes, *plan._metric_choice.notes())
+            plan.notes = (*notes, *seed_notes, *default_notes, *plan._metric_choice.notes())
             if _must_fit_this_machine(request):
                 plan._preflight()
             plan._check_serializable()
@@ -382,8 +389,6 @@ class Plan:
         Print how many results are reused, and update their saved labels to match this sweep.
         """
         if not self.request.fresh:
-            for message in self.ledger.adopt_older_runs(self.every, self.recorded()):
-                console.print(message)
             self.progress.done = self.ledger._completed()
             missing = [config for config, _ in self.grid if config.run_id not in self.done]
             self.progress.done |= earlier_results.copy_from_other_sweeps(
@@ -414,7 +419,8 @@ class Plan:
         # Warn if the report will also show earlier runs with other settings. The report of a tuned
         # sweep does not, because it shows only the configurations that tuning selected.
         if self._reports_other_runs and not self.request.tune:
-            for line in reuse.describe_other_settings(planned_runs, self.sweep.axes, saved_runs):
+            shown_runs = saved_runs[~saved_runs["run_id"].isin(self.progress.other_rounds)]
+            for line in reuse.describe_other_settings(planned_runs, self.sweep.axes, shown_runs):
                 console.print(line)
 
     @property
@@ -469,9 +475,15 @@ class Plan:
         # of the other runs. It also lets a run of, say, 100 rounds continue a completed run of 50
         # rounds with the same settings, and returns the number of runs that do so.
         self._compaction.wait()
+        self._outdate_other_versions()
         num_extended = self.ledger.ready(runs, self.done)
         earlier_results.report_extended(num_extended, self.ledger.restarts, console)
         self.progress.started |= {run.run_id for run in runs}
+
+    def _outdate_other_versions(self) -> None:
+        """Apply `--fresh` to the stored runs that later seeds or a later command would reuse."""
+        self.ledger.outdate(self.progress.outdated_versions)
+        self.progress.outdated_versions = set()
 
     def _discard_saved_search(self) -> list[RunConfig]:
         """Delete the log of the search that `--fresh` replaces, and return its trials' runs."""

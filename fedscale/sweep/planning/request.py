@@ -131,6 +131,8 @@ class Request:
     """The winners of a leaderboard that is being stored, which its further races may try."""
     max_silence: float | None = None
     """The seconds without progress after which a run's attempt fails; None ends nothing."""
+    _states_seeds: bool = True
+    """False if `seeds` are only the default, which those of the stored sweep replace."""
     _typed_axes: tuple[str, ...] = ()
     """The keys of the axes that the command line has given to a script."""
     _is_selection: bool = False

@@ -37,6 +37,7 @@ class _Sweep(SweepSpec, Protocol):
     until: float | str | None
     labels: Mapping[str, str]
     colors: Mapping[str, str]
+    _states_seeds: bool
 
 
 def from_command_line(sweep: _Sweep, overrides: Sequence[str], flags: Mapping[str, Any]) -> Request:
@@ -147,6 +148,7 @@ def _fields_with_defaults(sweep: _Sweep, flags: Mapping[str, Any]) -> dict[str, 
         "labels": {**sweep.labels, **dict(flags.get("label", ()))},
         "colors": {**sweep.colors, **dict(flags.get("color", ()))},
         "tune": sweep.tune if tune is None else tune,
+        "_states_seeds": sweep._states_seeds or flags.get("_states_seeds", True),
     }
 
 

@@ -58,9 +58,12 @@ def describe_code_changes(grid: Grid, runs: pd.DataFrame) -> list[str]:
     custom_configs = [config for config, _ in grid if config.own_parts]
     if not custom_configs or runs.empty:
         return []
+    # The hashes of another Python version differ even for unedited code.
+    versions = runs.reindex(columns=["versions"])["versions"].astype(object).fillna("{}")
+    comparable = runs[[not provenance.has_other_python(text) for text in versions]]
     return [
         f"{name} has changed since {count} of these runs were saved; they will be rerun"
-        for name, count in _count_reruns(custom_configs, runs).items()
+        for name, count in _count_reruns(custom_configs, comparable).items()
     ]
 
 
@@ -131,7 +134,7 @@ def describe_other_settings(
 ) -> list[str]:
     """Return a warning if the results folder holds earlier runs with different fixed settings.
 
-    For example, saved runs with `rounds=10` would appear in the tables of a sweep with `rounds=20`.
+    For example, saved runs with `local.lr=1` would appear in the tables of one with `local.lr=0.1`.
 
     Args:
         configs: The planned runs.

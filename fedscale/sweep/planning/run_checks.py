@@ -55,6 +55,8 @@ def _model_check_key(run: RunConfig) -> tuple[object, ...]:
         run.metric,
         type(run.algorithm),
         type(run.privacy),  # DP-SGD refuses some models.
+        run.batch_transform and (run.batch_transform, run.local.drop_last),
+        run.loss,
     )
 
 

@@ -97,7 +97,8 @@ class Winners:
                 f"--from {files.display_path(folder)}: this is not a finished sweep with --tune, "
                 "so it has no winners; give the folder of one, such as results/main"
             )
-        shown_ids = runs.loc[runs[current.COLUMN] != current.SUPERSEDED, "run_id"]
+        is_replaced = runs[current.COLUMN].isin([current.SUPERSEDED, current.OTHER_ROUNDS])
+        shown_ids = runs.loc[~is_replaced, "run_id"]
         shown = {id(selection_of_run.get(run_id)) for run_id in shown_ids}
         winners = []
         untested = set()

@@ -121,6 +121,7 @@ class TuningPlan(Plan):
         if not self.request.fresh:
             return
         for search in self.searches:
+            search.final._outdate_other_versions()
             saved_trials = search._saved_trials()
             _outdate_test_runs(search, saved_trials)
             self._outdate_trials(search, saved_trials)

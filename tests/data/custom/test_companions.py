@@ -119,6 +119,9 @@ def test_an_image_and_its_copies_form_one_group(patterns):
         (["{c}/{n}.png", "{c}/{n}_1.png", "{c}/{n} (2).png", "{c}/{n}a.png"], ("a", "b")),
         (["{c}/{n}.png", "{c}/1.jpg", "{c}/face{n}_mask.png"], ("a", "b")),
         (["{c}/{n}.png"], ("mask", "no_mask")),
+        (["{c}/{n}.png"], ("images", "labels", "tables")),
+        (["{c}/{n}.png"], ("Ala", "Gly", "Val")),
+        (["{c}/{n}.png", "{c}/{n}_label.png"], ("wine", "beer")),
         (["{c}/{c}_{n}.png"], ("with_mask", "without_mask")),
         (["{c}/{c}{n}_small.png", "{c}/{c}_small_{n}.png"], ("cat", "dog")),
         (["{c}/{c}_aug_{n}.png", "{c}/aug_{n}.png"], ("cat", "dog")),
@@ -130,6 +133,20 @@ def test_names_that_merely_resemble_each_other_change_nothing(patterns, classes)
     assert len(data.labels) == len(list_files(folder))
     assert "seem to be" not in notes_of(data) and not warnings_of(data)
     assert not families(folder) and not is_corrected(folder)
+
+
+def test_flat_images_of_another_class_are_no_masks():
+    image_folder("L/{n}.png", "a/{n}.png", masks=["l/{n}.png"], root="letters")
+    assert len(convert("letters").labels) == 30 and not families("letters")
+    image_folder("images/{n}.png", "tables/{n}.png", masks=["labels/{n}.png"])
+    with pytest.raises(BadDataError, match=r"all of class labels; set data.layout='{label}/\*'"):
+        convert("scans")
+    assert len(convert("scans", layout="{label}/*").labels) == 30
+
+
+def test_devices_are_no_development_sets():
+    folder = image_folder("dev1/{c}/{n}.png", "dev2/{c}/{n}.png", "phone/{c}/{n}.png")
+    assert convert(folder, natural=True).metadata.clients == 3
 
 
 def test_copies_within_a_stated_training_set_keep_its_hash():

@@ -45,12 +45,6 @@ def table(features, labels):
         pytest.param([label == FOUR for label in range(1, 4)], FOUR, id="dummies"),
         pytest.param([3 * TARGET - 1], TARGET, id="target in other units"),
         pytest.param([np.log(TARGET)], TARGET, id="logarithm of the target"),
-        pytest.param([NUMBERS], ROWS // 200, id="sorted ID"),
-        pytest.param([NUMBERS[SHUFFLED]], SHUFFLED // 200, id="sorted ID, shuffled rows"),
-        pytest.param([-NUMBERS], (ROWS >= 380) * 1, id="sorted ID, rare class"),
-        pytest.param([NUMBERS], ROWS // 100 % 2, id="ID sorted within two sites"),
-        pytest.param([NUMBERS], (ROWS // 200) ^ (ROWS % 13 == 0), id="mostly sorted ID"),
-        pytest.param([NUMBERS], np.sort(TARGET) + 0.1 * NOISE[::-1], id="ID sorted by target"),
     ],
 )
 def test_a_column_that_reveals_the_label_is_left_out_unless_it_is_kept(features, labels):
@@ -70,6 +64,7 @@ def test_a_column_that_reveals_the_label_is_left_out_unless_it_is_kept(features,
         pytest.param([ROWS // 7], (ROWS // 7 > 30) * 1, id="table sorted by age"),
         pytest.param([FOUR // 2, FOUR % 2], FOUR, id="two symptoms"),
         pytest.param([FOUR == 0], FOUR, id="symptom of one class"),
+        pytest.param([NUMBERS], np.sort(TARGET) + 0.1 * NOISE, id="table sorted by population"),
         pytest.param([NUMBERS], RNG.permutation(FOUR), id="unrelated ID"),
         pytest.param([TARGET + 0.01 * NOISE], TARGET, id="strong feature"),
         pytest.param([*RNG.normal(size=(50, 400))], (ROWS < 2) * 1, id="two positives"),
@@ -78,6 +73,7 @@ def test_a_column_that_reveals_the_label_is_left_out_unless_it_is_kept(features,
 def test_other_features_stay(features, labels):
     metadata = read(table(features, labels))
     assert len(used(metadata)) == 1 + len(features) and not metadata.warnings
+    assert not metadata._column_question
 
 
 @pytest.mark.parametrize("name", ["iris", "wine", "breast_cancer", "digits"])
@@ -88,6 +84,38 @@ def test_real_tables_keep_every_column_and_their_plain_split(name, classes):
     metadata = read(rows)
     assert used(metadata) == list(rows.columns[:-1])
     assert not metadata._identity_names and "label" not in " ".join(metadata.warnings)
+
+
+@pytest.mark.parametrize(
+    ("numbers", "labels"),
+    [
+        pytest.param(NUMBERS, ROWS // 200, id="sorted"),
+        pytest.param(NUMBERS[SHUFFLED], SHUFFLED // 200, id="shuffled rows"),
+        pytest.param(-NUMBERS, (ROWS >= 380) * 1, id="rare class"),
+        pytest.param(NUMBERS, ROWS // 100 % 2, id="sorted within two sites"),
+        pytest.param(ROWS + ROWS // 2, np.sort(TARGET) + 0.1 * NOISE[::-1], id="counter with gaps"),
+    ],
+)
+def test_distinct_integers_that_reveal_the_label_need_a_name_or_a_setting(numbers, labels):
+    rows = table([numbers], labels)
+    assert "data.keep_columns=x0" in read(rows)._column_question
+    assert not read(rows, keep_columns="x0")._column_question
+    named = read(rows.rename(columns={"x0": "accession"}))
+    assert used(named) == ["noise"] and not named._column_question
+
+
+def test_a_copy_of_the_label_beside_mere_noise_may_be_the_only_feature():
+    rows = table([3 * TARGET], TARGET)
+    assert "data.exclude_columns=x0" in read(rows)._column_question
+    assert not read(rows.assign(noise=TARGET + NOISE / 5))._column_question
+    assert not read(rows.rename(columns={"x0": "label_in_feet"}))._column_question
+
+
+@pytest.mark.parametrize("name", ["NO", "index", "row", "pipe ID"])
+def test_an_everyday_name_makes_an_id_only_of_a_counter(name):
+    for values, is_feature in [(TARGET, True), (CODES, name != "pipe ID"), (2 * ROWS, False)]:
+        rows = table([], FOUR[SHUFFLED]).assign(**{name: values})
+        assert (name in used(read(rows))) == is_feature
 
 
 def test_texts_are_not_replaced_by_the_names_of_their_classes():

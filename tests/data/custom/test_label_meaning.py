@@ -42,10 +42,34 @@ def test_spellings_of_a_label_are_one_class():
     assert encoded.revision
 
 
-@pytest.mark.parametrize("names", [["A", "a", "b"], ["AA", "Aa", "aa"], ["A", "A+", "A-"]])
+@pytest.mark.parametrize(
+    "names", [["A", "a", "b"], ["AA", "Aa", "aa"], ["CM7", "Cm7"], ["A", "A+", "A-"]]
+)
 def test_letters_and_signs_stay_apart(names):
     encoded = encode_labels(np.array(names * 2), None)
     assert (encoded.names, encoded.notes, encoded.revision) == (tuple(names), (), 0)
+
+
+@pytest.mark.parametrize(
+    ("counts", "is_clear"),
+    [
+        ({"cat": 60, "Cat": 2, "dog": 40}, True),
+        ({"Y": 20, "y": 20, "N": 20, "n": 20}, True),
+        ({"CM7": 30, "Cm7": 30, "G": 30}, False),
+        ({"CM7": 5, "Cm7": 100, "G": 8}, False),
+        ({"NO": 30, "No": 30, "CO": 30}, False),
+    ],
+)
+def test_labels_that_differ_in_case_are_merged_only_if_that_is_clear(counts, is_clear):
+    keys = LINEAR | {"data": with_features(np.repeat([*counts], [*counts.values()]))}
+    if not is_clear:
+        with pytest.raises(fs.ConfigError, match=r"exact_labels=true .*merge_labels=true"):
+            fs.preset("fedavg", **keys)
+        keys["data.merge_labels"] = True
+    merged = fs.preset("fedavg", **keys).replace({"data.clients": 3})
+    assert len(merged.data.dataset_metadata.classes) == 2
+    exact = merged.replace({"data.exact_labels": True, "data.merge_labels": False})
+    assert len(exact.data.dataset_metadata.classes) == len(counts)
 
 
 def test_integer_targets_need_a_task():

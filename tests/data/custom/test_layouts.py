@@ -333,24 +333,6 @@ def test_files_that_are_not_read_do_not_change_the_run_id():
 
 
 @pytest.mark.slow
-def test_runs_whose_hash_covered_a_readme_are_found(without_ray, monkeypatch, capsys):
-    write("{client}.csv")
-    Path("d/README.md").write_text("Three hospitals.")
-    earlier = opening.open_files(loading.resolve_path("d"), loading.ReadOptions()).sha256
-    command = "sweep fedavg data.name=d data.partition=natural backbone.name=linear rounds=1"
-    arguments = [*command.split(), "--seeds", "0", "--name", "s"]
-    with monkeypatch.context() as release:
-        release.setattr(opening.Source, "hash_read", None)
-        assert run_command(cli, arguments) == 0
-    assert {*fs.load("results/s", "runs")["data.sha256"]} == {earlier}
-    shutil.rmtree(loading.cached.root())
-    monkeypatch.setattr("fedscale.engine.orchestrator.RoundOrchestrator._advance", None)
-    assert run_command(cli, arguments) == 0
-    assert "equivalent and are reused" in capsys.readouterr().out
-    assert {*fs.load("results/s", "runs")["status"]} == {"completed"}
-
-
-@pytest.mark.slow
 def test_baselines_whose_hash_covered_a_readme_stay_valid(without_ray, monkeypatch):
     write("{client}.csv")
     Path("d/README.md").write_text("Three hospitals.")

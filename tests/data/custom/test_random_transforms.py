@@ -3,6 +3,7 @@
 import pickle
 import random
 import shutil
+import socket
 import threading
 import tracemalloc
 
@@ -17,9 +18,12 @@ from torchvision.transforms import v2
 import fedscale as fs
 from fedscale.cluster import node_check
 from fedscale.data.custom.lazy_samples import LazySamples
+from fedscale.data.custom.python import torch_lazy
+from fedscale.data.custom.python.torch_random import is_random
 from fedscale.data.generators import global_states
 from fedscale.engine.problems import load_problem
 from fedscale.local import ondemand
+from tests.data.custom.helpers import convert
 from tests.support.augmented import (
     NORMALIZE,
     PIXELS,
@@ -177,6 +181,72 @@ def test_the_test_set_lends_its_transform_in_place_of_an_unknown_one():
     assert distinct(samples(config.data.load().test)) <= UNAUGMENTED
 
 
+def test_a_clients_test_set_lends_its_transform_too():
+    noisy = transforms.Compose([PLAIN, transforms.Lambda(add_noise)])
+    data = {
+        f"site {start}": (
+            Images(range(start, start + 20), noisy),
+            Images(range(start + 20, start + 30), PLAIN),
+        )
+        for start in (0, 30)
+    }
+    config = fs.preset("fedavg", data=data, **{"backbone.name": "linear", "data.validation": 0.3})
+    assert distinct(samples(config.data.load().test)) <= UNAUGMENTED
+
+
+class Edited(Noisy):
+    """Its samples can be changed after the run's first reading."""
+
+    def __init__(self, has_two_inputs):
+        super().__init__("numpy")
+        self.has_two_inputs = has_two_inputs
+        self.errors = torch.zeros(40, 3, 12, 12)
+
+    def __getitem__(self, index):
+        x, label = super().__getitem__(index)
+        x = x + self.errors[index]
+        return (x, torch.ones(2), label) if self.has_two_inputs else (x, label)
+
+
+def read_epochs(reader, count):
+    rng = np.random.default_rng(0)
+    for _ in range(count):
+        reader.read(rng.permutation(40), seeds=np.arange(40))
+
+
+@pytest.mark.parametrize("has_two_inputs", [False, True])
+def test_any_changed_sample_ends_the_run_but_another_decoder_does_not(has_two_inputs, monkeypatch):
+    monkeypatch.setattr(torch_lazy, "_READS_PER_CHECK", 3)
+    dataset = Edited(has_two_inputs)
+    (reader,) = convert(dataset).items.readers
+    read_epochs(reader, 1)
+    dataset.errors[13] = 0.01
+    with pytest.raises(ValueError, match="item 13 of the dataset has changed during training"):
+        read_epochs(reader, 20)
+
+    monkeypatch.setattr(socket, "gethostname", lambda: "another host")
+    pixel_levels = torch.randint(-1, 3, dataset.errors.shape)
+    dataset.errors[:] = pixel_levels / 255 / 0.2
+    read_epochs(reader, 2)
+    dataset.errors[14] = 0.5
+    with pytest.raises(ValueError, match="item 14 of the dataset has changed during training"):
+        read_epochs(reader, 20)
+
+
+class RarelyNoisy(Images):
+    def __init__(self, seed):
+        super().__init__(range(40), PLAIN)
+        self.rng = np.random.default_rng(seed)
+
+    def __getitem__(self, index):
+        x, label = super().__getitem__(index)
+        return x + (self.rng.random() < 0.02), label
+
+
+def test_a_rare_transform_with_its_own_generator_is_noticed():
+    assert all(is_random(RarelyNoisy(seed)) for seed in range(5))
+
+
 def test_other_held_out_samples_are_drawn_once(caplog):
     tests = [configure(Noisy("numpy"), seed=seed).data.load().test for seed in (0, 1)]
     assert np.array_equal(*map(samples, tests))
@@ -288,6 +358,18 @@ def mixup(items):
     return torch.lerp(x, x.flip(0), torch.rand(())), y
 
 
+def noisy_collate(items):
+    x, y = collate(items)
+    return x + torch.rand_like(x), y
+
+
+def test_a_mixing_collate_fn_leaves_the_augmented_dataset_as_it_is():
+    dataset = Images(range(40), cropping())
+    mixed, plain = (configure(DataLoader(dataset, 8, collate_fn=own)) for own in (mixup, None))
+    assert mixed.batch_transform.source == (mixup,)
+    assert mixed.data.sha256 == plain.data.sha256
+
+
 def test_what_cannot_be_repeated_is_refused():
     stream = Stream()
     stream.transform = cropping()
@@ -295,7 +377,7 @@ def test_what_cannot_be_repeated_is_refused():
         "do not follow any seed": Noisy("unseeded"),
         "no indices": stream,
         "change a sample's label": Relabelled(range(40), PLAIN),
-        "collate_fn is random": DataLoader(Images(range(40), PLAIN), 8, collate_fn=mixup),
+        "collate_fn is random": DataLoader(Images(range(40), PLAIN), 8, collate_fn=noisy_collate),
     }
     for message, data in cases.items():
         with pytest.raises(fs.ConfigError, match=message):

@@ -86,14 +86,10 @@ def test_shuffling_changes_neither_the_dataset_nor_the_random_state():
     assert torch.equal(before, torch.get_rng_state())
 
 
-@pytest.mark.parametrize("generator", [None, torch.Generator()])
-def test_weighted_sampler_is_drawn_once_without_leaking(generator):
-    sampler = td.WeightedRandomSampler(1 + 3 * Y, 400, generator=generator)
-    loader = td.DataLoader(TENSORS, 8, sampler=sampler)
-    data = convert(loader)
-    assert len(data.labels) == 400 and data.labels.mean() == pytest.approx(0.8, abs=0.06)
+def test_copies_of_an_index_that_a_sampler_lists_twice_stay_together():
+    data = convert(td.DataLoader(TENSORS, 8, sampler=td.SubsetRandomSampler([*range(60)] * 2)))
+    assert len(data.labels) == 120
     assert not {*data.items[data.testing, 0]} & {*data.items[~data.testing, 0]}
-    assert "one fixed draw" in warnings_of(data) and convert(loader).metadata == data.metadata
 
 
 def test_collate_fn_pads_with_its_own_token():

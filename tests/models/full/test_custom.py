@@ -17,6 +17,7 @@ from fedscale.config import from_json
 from fedscale.core.payload import DRAWS, Payload
 from fedscale.engine.problems import load_problem
 from fedscale.local import ondemand
+from fedscale.models.fast.vmap import VmapPasses
 from fedscale.models.full.network import Network
 from fedscale.models.inspection import probing
 from fedscale.models.pretrained import registry, weights
@@ -89,10 +90,7 @@ def batch(problem, model, counts):
 
 
 def separately(model, payload, *arguments):
-    model.one_by_one = True
-    result = model.gradients(payload, *arguments)
-    model.one_by_one = False
-    return result
+    return VmapPasses(model, one_by_one=True).gradients(payload, *arguments)
 
 
 def all_close(a, b, limit=1e-5):
@@ -104,7 +102,7 @@ def test_equivalent_module_matches_the_builtin_cnn(problem, counts):
     run = fs.preset("fedavg", **KEYS)
     cnn, stacked = run.backbone.learner(run, problem, "float32", "cpu"), learner(problem, Plain)
     assert not stacked.one_by_one and not stacked.notes
-    builtin = cnn.initial(range(len(counts)), seed=0, init="per_client")
+    builtin = cnn.initial(range(len(counts)), init="per_client")
     names = {name: name if name.startswith("head") else f"body.{name}" for name in builtin}
     renamed = Payload({names[name]: value for name, value in builtin.items()})
     grads, losses = cnn.gradients(builtin, *batch(problem, cnn, counts))

@@ -1,6 +1,7 @@
 """Training without vmap, compared with a plain PyTorch loop."""
 
 import copy
+from functools import partial
 
 import numpy as np
 import pytest
@@ -137,7 +138,6 @@ class Viewing(nn.Module):
 def small_models_count_as_large(monkeypatch):
     monkeypatch.setattr(fast_direct, "MIN_WEIGHTS_ALONE", 2**12)
     monkeypatch.setattr(fast_direct, "CACHE_BYTES", 2**16)
-    monkeypatch.setattr(fast_direct, "WINDOW_BYTES", 2**12)
     monkeypatch.setattr(processor, "has_slow_mkl", lambda: False)  # It would rule out `fourier`.
 
 
@@ -148,6 +148,13 @@ def configure(make, method="fedavg", **settings):
     keys |= {"regime.participation": 1} if method == "fedavg" else {}
     data = (x[:110], y[:110]), (x[110:], y[110:])
     return fs.preset(method, backbone=make, data=data, cpus_per_worker=1, **keys | settings)
+
+
+def fused_step(learner, sgd, state, x, y, counts):
+    clients = slice(len(counts))
+    batch = {"payload": state.at(clients), "inputs": x, "labels": y, "counts": counts}
+    backward = partial(learner._path.add_gradients, **batch, chunk=40)
+    sgd.at(clients).step(batch["payload"], backward)
 
 
 def prepare(make):
@@ -182,15 +189,16 @@ def prepare(make):
 )
 def test_gradients_and_steps_equal_those_of_a_plain_loop(make, together):
     learner, payload, x, y = prepare(make)
-    assert (learner._direct and learner._direct.together) is together
+    assert getattr(learner._path, "together", None) is together
     assert bool(learner.plain_reason) is (together is None)
     stepped = copy.deepcopy(payload)
     models = [learner.one(payload.at([client])) for client in range(len(COUNTS))]
     grads, losses = learner.gradients(payload, x, y, COUNTS)
     sgd = FusedSGD(dict.fromkeys(payload.trained, 0.1))
-    if learner._sgd_steps(stepped, iter([(x, y, COUNTS)]), sgd, 40) is None:
-        assert together is None
+    if together is None:
         stepped = payload - grads * 0.1
+    else:
+        fused_step(learner, sgd, stepped, x, y, COUNTS)
     batches = zip(models, learner.ready(x).split(COUNTS), y.split(COUNTS), strict=True)
     for client, (model, inputs, labels) in enumerate(batches):
         loss = F.cross_entropy(model.requires_grad_().train(len(labels) > 1)(inputs), labels)
@@ -264,16 +272,16 @@ def test_fourier_convolution_equals_the_direct_one(seed):
 
 @pytest.mark.parametrize("make", [tied, partly_frozen, with_dropout, Reused])
 def test_models_that_are_not_plain_perceptrons_use_autograd(make):
-    assert type(prepare(make)[0]._direct) is fast_direct.DirectPasses
+    assert type(prepare(make)[0]._path) is fast_direct.DirectPasses
 
 
 @pytest.mark.parametrize("make", [mlp, deep])
 @pytest.mark.parametrize("chunk", [7, 1000])
 def test_perceptron_gradients_are_identical_to_those_of_autograd(make, chunk):
     learner, payload, x, y = prepare(make)
-    assert isinstance(learner._direct, PerceptronPasses)
+    assert isinstance(learner._path, PerceptronPasses)
     grads, losses = learner.gradients(payload, x, y, COUNTS, chunk=chunk)
-    learner._direct = fast_direct.DirectPasses(learner, together=True)
+    learner._path = fast_direct.DirectPasses(learner, together=True)
     expected, expected_losses = learner.gradients(payload, x, y, COUNTS, chunk=chunk)
     torch.testing.assert_close((dict(grads), losses), (dict(expected), expected_losses), **EXACT)
 
@@ -300,8 +308,8 @@ def test_perceptron_runs_are_identical_to_those_with_autograd(settings, monkeypa
 def test_dropout_masks_and_split_batches_equal_those_of_vmap(chunk):
     learner, payload, x, y = prepare(with_dropout)
     payload[DRAWS] = torch.arange(len(COUNTS)) * 1000
-    assert learner._direct.together
-    expected, _ = vmap.vmap_gradients(learner, copy.deepcopy(payload), x, y, COUNTS, chunk)
+    assert learner._path.together
+    expected, _ = vmap.VmapPasses(learner).gradients(copy.deepcopy(payload), x, y, COUNTS, chunk)
     grads, _ = learner.gradients(payload, x, y, COUNTS, chunk=chunk)
     torch.testing.assert_close(dict(grads), dict(expected))
 
@@ -316,10 +324,10 @@ def test_a_step_does_not_depend_on_the_thread_count(make, settings):
     for threads in (3, 1):
         passes.use_threads(threads)
         results.append(state := Payload(copy.deepcopy(payload)))
-        batches = iter([(x, y, COUNTS), (x[:10], y[:10], COUNTS[:2])])
         rates = dict.fromkeys(payload.trained, 0.1)
         sgd = FusedSGD(rates, **settings, momentum_buffers=payload.trained * 0)
-        learner._sgd_steps(state, batches, sgd, 40)
+        fused_step(learner, sgd, state, x, y, COUNTS)
+        fused_step(learner, sgd, state, x[:10], y[:10], COUNTS[:2])
     torch.testing.assert_close(*map(dict, results), rtol=0, atol=0)
 
 

@@ -205,7 +205,7 @@ def test_a_duration_cannot_replace_a_rate(header, tmp_path):
 @pytest.mark.parametrize("title", ["compute_time", "ping time", "upload latency (ms)", "up rate"])
 def test_files_that_were_read_correctly_keep_their_ids(title, tmp_path):
     run = from_file(tmp_path / "d.csv", f"speed,bandwidth,{title}\n5,100,1\n5,100,1")
-    assert not run.devices.correction
+    assert not run.replace({"backbone.name": "linear"}).devices.correction
 
 
 @pytest.mark.parametrize(

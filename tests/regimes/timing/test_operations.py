@@ -112,3 +112,33 @@ def test_an_algorithm_pays_for_the_batches_that_it_uses(method):
     run = config(method, 2, 8, algorithm=OneBatch(), **keys)
     batch = 2 * 2 * (2 * 6 * 3)
     assert column(execute(run)) == pytest.approx([batch, 2 * batch])
+
+
+class OwnDevices(fs.Devices):
+    def device(self, client, rng):
+        return fs.Device(speed=1)
+
+
+def timed_cnn(**settings):
+    small = {"data.train_size": 20, "data.test_size": 10, "data.clients": 2}
+    return fs.preset("fedavg", "offline", small | {"data.partition": "iid"} | settings)
+
+
+def test_each_layer_of_the_cnn_counts_once():
+    run = timed_cnn(**{"backbone.channels": "2-3", "devices.name": "uniform"})
+    context = start(run).pool.workers[0].context
+    first, second, head = 28**2 * 9 * 2, 14**2 * 9 * 2 * 3, 7**2 * 3 * 10
+    # The first layer needs no gradient of its input.
+    assert context.flops_per_sample[0] == 2 * (2 * first + 3 * second + 3 * head)
+
+
+def test_only_runs_that_count_the_cnn_have_a_corrected_id():
+    def corrected_slots(run):
+        return [key for key, value in run.flat().items() if "convolution counts" in str(value)]
+
+    timed = timed_cnn(**{"devices.name": "uniform"})
+    assert corrected_slots(timed) == ["devices.code"]
+    assert corrected_slots(timed_cnn(devices=OwnDevices())) == ["backbone.code"]
+    assert not corrected_slots(timed_cnn())
+    assert not corrected_slots(timed.replace({"devices.sample_flops": 1e6}))
+    assert not corrected_slots(timed.replace({"backbone.name": "mlp"}))

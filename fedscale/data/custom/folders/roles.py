@@ -42,12 +42,13 @@ from fedscale.data.custom.folders.layout import (
 )
 from fedscale.data.custom.folders.listing import File
 from fedscale.data.custom.folders.split_names import (
+    is_only_a_split,
     names_both_splits,
     split_words,
     twins_within_words,
 )
 from fedscale.data.custom.joining import Tables, client_ids
-from fedscale.data.custom.table import TRAINS, BadDataError, RawSplit, join_first
+from fedscale.data.custom.table import TRAINS, BadDataError, RawSplit, join_first, path_columns
 
 Reader = Callable[[Sequence[Entry]], tuple[RawSplit, Sequence[int]]]
 """Reads the files of one split. Also returns the index of each sample's file."""
@@ -55,7 +56,8 @@ NO_PATH_LABELS = (
     f"only images, texts and tables take their classes from file names; remove {LABEL} from "
     "data.layout"
 )
-_GENERIC_REST = re.compile(r"([\W\d_]|my|set|data|split|files|images|imgs|texts)*", re.IGNORECASE)
+_EVERYDAY_NAME = re.compile(r"(val|eval|valid)\d*|dev([\W\d_].*)?", re.IGNORECASE)
+"""Matches names such as the amino acid Val and the device dev1."""
 _INVALID = re.compile(r"(in|not?)[\W_]?valid", re.IGNORECASE)
 """Matches a class whose opposite, "valid", is no split."""
 
@@ -189,10 +191,10 @@ def _with_patterns_in_error(guess: Assignment, other_patterns: Sequence[str]) ->
 def _held_out_warning(guess: Assignment, train: Sequence[Entry]) -> str:
     """Name the clients, classes or other folders that look like held-out data, or return ""."""
     clients = {entry.client for entry in train}
-    if names := _held_out_names(clients):
+    if names := _without_everyday_names(_held_out_names(clients), train):
         return _trained_on_warning("clients", join_first(names, most=4))
     classes = {entry.label for entry in train}
-    if names := _held_out_classes(classes):
+    if names := _without_everyday_names(_held_out_classes(classes), train):
         return _trained_on_warning("classes", join_first(names, most=4))
     if SPLIT in guess.pattern:
         return ""
@@ -219,11 +221,19 @@ def _held_out_classes(classes: Collection[str]) -> list[str]:
     if all(map(split_words, classes)):  # as in cat_train and dog_test
         return names
     has_opposite = any(_INVALID.fullmatch(name) for name in classes)
-    return [name for name in names if _is_only_a_split(name) and not has_opposite]
+    return [name for name in names if is_only_a_split(name) and not has_opposite]
 
 
-def _is_only_a_split(name: str) -> bool:
-    return any(_GENERIC_REST.fullmatch(word.before + word.after) for word in split_words(name))
+def _without_everyday_names(held_out: Sequence[str], train: Sequence[Entry]) -> list[str]:
+    """Return the names, except ambiguous ones whose folders are like those of the others."""
+    if not held_out:
+        return []
+    names = {name for entry in train for name in (entry.client, entry.label)}
+    has_training_name = any(word.split in TRAINS for name in names for word in split_words(name))
+    depths = {entry.file.name.count("/") for entry in train}
+    if has_training_name or len(depths) > 1:
+        return list(held_out)
+    return [name for name in held_out if not _EVERYDAY_NAME.fullmatch(name)]
 
 
 def _twins_warning(train: Sequence[Entry]) -> str:
@@ -319,8 +329,7 @@ def read_samples(assignment: Assignment, reader: Reader) -> Tables:
 
     def read_split(entries: Sequence[Entry]) -> RawSplit:
         split, file_of_sample = reader(entries)
-        if any(entry.group for entry in entries):
-            split = _with_path_columns(split, [entries[index] for index in file_of_sample])
+        split = _with_path_columns(split, [entries[index] for index in file_of_sample])
         names = [entry.client for entry in entries]
         if not any(names):
             return split
@@ -340,13 +349,15 @@ def read_samples(assignment: Assignment, reader: Reader) -> Tables:
 
 
 def _with_path_columns(split: RawSplit, entries: Sequence[Entry]) -> RawSplit:
-    """Add the fields of each sample's path as columns, which `data.group_by` can combine."""
+    """Add the parts of each sample's path as columns, which `data.group_by` can combine."""
     import pyarrow as pa
 
     others = split._other_columns
     columns = {} if others is None else {name: others[name] for name in others.column_names}
-    for role in ("group", "client", "label"):
+    columns = path_columns(entry.file.name for entry in entries) | columns
+    has_groups = any(entry.group for entry in entries)
+    for role in ("group", "client", "label") if has_groups else ():
         values = [getattr(entry, role) for entry in entries]
         if any(values):
             columns[role] = values
-    return replace(split, _other_columns=pa.table(columns), _has_path_columns=True)
+    return replace(split, _other_columns=pa.table(columns), _has_path_columns=has_groups)

@@ -6,6 +6,7 @@ The names of files, folders and dictionary keys all follow this one rule.
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Collection
 from typing import NamedTuple
 
@@ -35,6 +36,9 @@ _WORD = re.compile(
     f"{_SPLIT}{_NO_LOWER_CASE_FOLLOWS}{_NO_CAPITALS_CONTINUE}"
 )
 """Finds the word in a_test_1, clientTest, mytrain or TESTSET, but not in latest or Valencia."""
+_GENERIC_REST = re.compile(
+    r"([\W\d_]|my|set|data|split|files|images|imgs|texts|public|private)*", re.IGNORECASE
+)
 
 
 class SplitWord(NamedTuple):
@@ -76,6 +80,18 @@ def split_words(name: str) -> list[SplitWord]:
 def whole_split(name: str) -> str:
     """Return the split that a whole name denotes, such as "train" for Train, or else ""."""
     return next((word.split for word in split_words(name) if word.is_whole), "")
+
+
+def is_only_a_split(name: str) -> bool:
+    """Return whether a name says little but a split, as test_images does and test_tube does not."""
+    return any(_GENERIC_REST.fullmatch(word.before + word.after) for word in split_words(name))
+
+
+def plain_split_names(names: Collection[str]) -> list[str]:
+    """Return the names that say only a split, or that differ from another only in their split."""
+    rests = {name: (word.before, word.after) for name in names for word in split_words(name)[:1]}
+    counts = Counter(rests.values())
+    return [name for name, rest in rests.items() if counts[rest] > 1 or is_only_a_split(name)]
 
 
 def validation_name(names: Collection[str]) -> str:

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from fedscale.core.containers.mappings import without
 from fedscale.data.custom.folders.sample_paths import IMAGE_FOLDERS
 from fedscale.data.custom.images.image_files import open_image, without_size_warnings
 from fedscale.data.custom.masks.mask_pairs import MASK_FOLDERS, MASK_WORDS
@@ -37,38 +38,53 @@ _COPY_WORDS = (
 )
 _COPY_MARK = re.compile(
     rf"([ _.(-]+({_COPY_WORDS})[ _(\d)-]*)+$|^(copy of |({_COPY_WORDS})\d*[ _.-]+)"
-    r"|_(jpe?g|png)\.rf\.[0-9a-f]+$"
+    r"|_(jpe?g|png)\.rf\.[0-9a-f]+$",
+    re.IGNORECASE,
 )
 """Matches what distinguishes a copy's name, as in "a - Copy (2)", a_aug1, flipped_a, and the
 a_jpg.rf.3f9c of Roboflow's exports."""
-_AUGMENTATION_MARK = re.compile(rf"{_AUGMENTATIONS}|\.rf\.")
-_COPY_FOLDER = re.compile(rf"/({_AUGMENTATIONS}|copies|thumb(nail)?s|resized)$")
+_AUGMENTATION_MARK = re.compile(rf"{_AUGMENTATIONS}|\.rf\.", re.IGNORECASE)
+_COPY_FOLDER = re.compile(rf"/({_AUGMENTATIONS}|copies|thumb(nail)?s|resized)$", re.I)
 """Matches a subfolder of copies, as in cat/augmented/1.png beside cat/1.png."""
 _MIN_SHARE_OF_TWINS = 0.1
 """In a smaller share of a folder, names such as 1.jpg and 1.png are taken for a coincidence."""
 _MIN_ABSENT_ORIGINALS = 5
 """Fewer names in a folder, as in cat_aug_1 to cat_aug_500, stand for a class and not for images."""
 _MAX_MASK_COLOURS = 16
+_FLAT_SHARE = 0.9
+_EXAMINED_MASKS = 20
+_PLAIN_MASK_WORD = re.compile(r"mask|seg|truth|(?<![a-z])gt(?![a-z])", re.IGNORECASE)
 
 Companions = dict[str, str]
 """Maps the path of each companion to that of its image."""
 
 
 class _Path(NamedTuple):
-    """A path's folder and its name without the extension, both in lower case."""
+    """A path's folder and its name without the extension. Case matters, as in a/1 and A/1."""
 
     folder: str
     stem: str
 
     @staticmethod
     def of(path: str) -> _Path:
-        folder, _, name = path.lower().rpartition("/")
+        folder, _, name = path.rpartition("/")
         return _Path(folder, name.rpartition(".")[0])
 
 
-def find_masks(locations: Mapping[str, str]) -> Companions:
-    """Return the masks among some images. `locations` has the file of each path in the dataset."""
+def find_masks(locations: Mapping[str, str], classes: Mapping[str, object]) -> Companions:
+    """Return the masks among some images, given the file and the class of each one's path.
+
+    Pixels must confirm an everyday word such as label, and a mask outside its image's class.
+    """
     masks = _find_named_masks(locations)
+    doubtful = [
+        mask
+        for mask, image in masks.items()
+        if classes.get(mask) != classes.get(image) or not _says_mask(mask, image)
+    ]
+    examples = doubtful[:: 1 + len(doubtful) // _EXAMINED_MASKS]
+    if 2 * sum(_is_mostly_flat(locations[mask]) for mask in examples) < len(examples):
+        masks = without(masks, *doubtful)
     # A name such as a.png beside a.jpg may be a mask or a copy, so its pixels decide.
     twins = _find_twins([path for path in locations if path not in masks])
     for pair in twins.items():
@@ -85,16 +101,30 @@ def _find_named_masks(paths: Iterable[str]) -> Companions:
     for path in paths:
         folder, stem = _Path.of(path)
         folders = folder.split("/")
-        shared_folder = "/".join(name for name in folders if name not in _PAIR_FOLDERS)
-        unmarked = _MASK_MARK.sub("", stem)
+        shared_folder = "/".join(name for name in folders if name.lower() not in _PAIR_FOLDERS)
+        unmarked = _MASK_MARK.sub("", stem.lower())
         key = _Path(shared_folder, _IMAGE_MARK.sub("", unmarked))
-        pair_folders = [name for name in folders if name in _PAIR_FOLDERS]
+        pair_folders = [name.lower() for name in folders if name.lower() in _PAIR_FOLDERS]
         is_in_mask_folder = bool(pair_folders) and pair_folders[-1] in _MASK_FOLDERS
-        if is_in_mask_folder or unmarked != stem:
+        if is_in_mask_folder or unmarked != stem.lower():
             masks[path] = key
         else:
             images[key] = path
     return {path: images[key] for path, key in masks.items() if key in images}
+
+
+def _says_mask(mask: str, image: str) -> bool:
+    return len(_PLAIN_MASK_WORD.findall(mask)) > len(_PLAIN_MASK_WORD.findall(image))
+
+
+def _is_mostly_flat(file: str) -> bool:
+    """Return whether few levels cover nearly all pixels, as in a mask with blurred edges."""
+    try:
+        with without_size_warnings(), open_image(file) as image:
+            counts = sorted(image.convert("L").histogram())
+    except OSError, SyntaxError, ValueError:
+        return False
+    return sum(counts[-_MAX_MASK_COLOURS:]) >= _FLAT_SHARE * sum(counts)
 
 
 def _has_few_colours(file: str) -> bool:
@@ -120,6 +150,14 @@ def _find_twins(paths: Sequence[str]) -> Companions:
         for folder, count in twin_counts.items()
     )
     return twins if is_systematic else {}
+
+
+def lost_class(masks: Companions, classes: Mapping[str, object]) -> str:
+    """Return a class that only masks have although others remain, such as labels, or ""."""
+    remaining = {label for path, label in classes.items() if path not in masks}
+    paired = {classes.get(image) for image in masks.values()}
+    lost = sorted(map(str, set(classes.values()) - remaining))
+    return lost[0] if lost and remaining - paired else ""
 
 
 def find_copies(paths: Sequence[str]) -> Companions:

@@ -16,6 +16,11 @@ from fedscale.core.containers.slicing import batch_slices
 
 UNROUNDED = "unrounded_images"
 """The preprocessing setting of float images (N, channels, H, W) that have a known pixel range."""
+EXTREME_PIXELS_REVISION = 25
+"""Marks float images with a few extreme pixels."""
+_EXTREME_SHARE = 0.01
+_MAX_WIDENING = 3
+"""Pixels are extreme if this share of the images or positions widens the range by this factor."""
 MIN_SIDE = 8
 """Arrays with a shorter side are not taken for images."""
 _CHUNK_SIZE = 256
@@ -89,11 +94,46 @@ def transform(images: np.ndarray, function: Callable[[np.ndarray], np.ndarray]) 
 
 
 def channel_range(arrays: Sequence[np.ndarray]) -> tuple[list[float], list[float]]:
-    """Return each channel's minimum and maximum, which are taken to be black and white."""
-    views = [channels_last(array) for array in arrays]
-    black = np.min([view.min(axis=(0, 1, 2)) for view in views], axis=0)
-    white = np.max([view.max(axis=(0, 1, 2)) for view in views], axis=0)
+    """Return the values of each channel that become black and white.
+
+    They are its minimum and maximum, unless a few extreme pixels would darken all others.
+    """
+    black, white, _ = _ranges([channels_last(array) for array in arrays])
     return black.tolist(), white.tolist()
+
+
+def has_extreme_pixels(images: np.ndarray) -> bool:
+    """Return whether a few pixels of images (N, H, W, channels) lie far beyond all others."""
+    *_, is_narrowed = _ranges([images])
+    return bool(is_narrowed.any())
+
+
+def _ranges(views: Sequence[np.ndarray]) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Return each channel's black and white, and whether they exclude extreme pixels."""
+    lowest, low = _bounds(views, np.min, _EXTREME_SHARE)
+    highest, high = _bounds(views, np.max, 1 - _EXTREME_SHARE)
+    usual_low = low.max(axis=0)
+    usual_high = high.min(axis=0)
+    usual_width = usual_high - usual_low
+    is_narrowed = (usual_width > 0) & (highest - lowest > _MAX_WIDENING * usual_width)
+    black = np.where(is_narrowed, usual_low, lowest)
+    return black, np.where(is_narrowed, usual_high, highest), is_narrowed
+
+
+def _bounds(
+    views: Sequence[np.ndarray], reduce: Callable[..., np.ndarray], quantile: float
+) -> tuple[np.ndarray, np.ndarray]:
+    """Return each channel's extreme, and those without a few images and without a few positions.
+
+    A stuck sensor pixel has one position in all images. Sparse signals, such as stars, have many.
+    """
+    by_image = np.concatenate([reduce(view, axis=(1, 2)) for view in views])
+    by_position = np.concatenate(
+        [reduce(view, axis=0).reshape(-1, view.shape[3]) for view in views]
+    )
+    method: Any = "lower" if quantile > 0.5 else "higher"
+    usual = [np.quantile(each, quantile, axis=0, method=method) for each in (by_image, by_position)]
+    return reduce(by_image, axis=0), np.stack(usual)
 
 
 def to_pixels(images: np.ndarray, black: Sequence[float], white: Sequence[float]) -> np.ndarray:

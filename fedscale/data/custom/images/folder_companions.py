@@ -11,14 +11,14 @@ from dataclasses import replace
 
 import numpy as np
 
-from fedscale.data.custom.folders.layout import Layout, as_settings, literal
+from fedscale.data.custom.folders.layout import LABEL, Layout, as_settings, literal
 from fedscale.data.custom.folders.listing import File
 from fedscale.data.custom.images import companions
 from fedscale.data.custom.images.companions import MASK_WORD, Companions
 from fedscale.data.custom.joining import Tables
-from fedscale.data.custom.table import EncodedImages, Info, RawSplit
+from fedscale.data.custom.table import BadDataError, EncodedImages, Info, RawSplit
 
-_MASKS_REVISION = 21
+_MASKS_REVISION = 24
 """Marks folders whose masks are left out."""
 
 
@@ -40,9 +40,21 @@ def with_companions_resolved(
         for file in files
         if file.name in sample_names or file.path in validation_paths
     }
-    masks = companions.find_masks(locations)
+    classes = {
+        name: str(label)
+        for split in splits
+        for name, label in zip(names(split), split.labels.tolist(), strict=True)
+    }
+    masks = companions.find_masks(locations, classes)
     if layout:
         masks = _not_named_by(layout, masks)
+    if layout and layout.has(LABEL):  # A stated class is no folder of masks.
+        masks = {mask: own for mask, own in masks.items() if classes.get(mask) == classes.get(own)}
+    if lost := companions.lost_class(masks, classes):
+        raise BadDataError(
+            f"{companions.describe(masks, 'masks')}, but they are all of class {lost}; set "
+            f"{as_settings([train.layout or '{label}/*'])} if it is a class, or remove its files"
+        )
     copies = companions.find_copies([name for name in locations if name not in masks])
     if not (masks or copies):
         return train, test

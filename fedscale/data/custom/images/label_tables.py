@@ -29,6 +29,7 @@ from fedscale.data.custom.table import (
     ignored_note,
     join_first,
     normalize_name,
+    path_columns,
 )
 from fedscale.data.custom.tables import delimited, parsing
 from fedscale.data.custom.tables.columns import (
@@ -163,17 +164,17 @@ def _images_for_table(table: File, entries: Sequence[Entry]) -> list[File]:
 def _index_by_name(images: Sequence[File]) -> dict[str, File | None]:
     """Build a lookup from the names that a label CSV may use to the image files.
 
-    The image Cats/1.png gets the keys cats/1.png, cats/1, 1.png and 1. A key that fits several
-    images maps to None.
+    The image Cats/1.png gets the keys Cats/1.png, Cats/1, 1.png and 1, also in lower case. A key
+    that fits several images maps to None, unless it is the whole path of one.
     """
     image_by_name: dict[str, File | None] = {}
     for file in images:
-        name = normalize_name(file.name).lower()
+        name = normalize_name(file.name)
         base_name = name.rpartition("/")[2]
         spellings = {name, os.path.splitext(name)[0], base_name, os.path.splitext(base_name)[0]}
-        for spelling in spellings:
+        for spelling in spellings | set(map(str.lower, spellings)):
             image_by_name[spelling] = None if spelling in image_by_name else file
-    return image_by_name
+    return image_by_name | {normalize_name(file.name): file for file in images}
 
 
 def _read_label_table(
@@ -183,6 +184,8 @@ def _read_label_table(
 
     `image_by_name` is the result of `_index_by_name` for the images that the file may refer to.
     """
+    import pyarrow as pa
+
     cells, notes, _ = delimited.read_cells(table_file.path, label)  # a PyArrow table of strings
     # A `client` of "1" or "2" (`LEVELS`) takes the clients from the folders at that depth, unless
     # the table has a column of that name.
@@ -217,6 +220,7 @@ def _read_label_table(
         notes.append(note)
 
     images = [image for image in image_of_row if image is not None]
+    others = {name: cells[name].filter(has_image) for name in other_columns}
     client_ids = None
     client_source = ""  # the column or folder level that gives the IDs
     revision = 0
@@ -236,7 +240,7 @@ def _read_label_table(
         items=undecoded(images),
         labels=labels[has_image],
         classes=tuple(label_columns) if len(label_columns) > 1 else (),
-        _other_columns=cells.filter(has_image).select(other_columns),
+        _other_columns=pa.table(path_columns(image.name for image in images) | others),
         clients=client_ids,
         note="; ".join(notes),
         label="+".join(label_columns),
@@ -269,9 +273,9 @@ def _find_image_column(
 
 def _find_image(cell: str, image_by_name: dict[str, File | None]) -> File | None:
     """Look up the image file named in a CSV cell, dropping leading folders until it matches."""
-    name = normalize_name(cell).replace("\\", "/").removeprefix("./").lower()
+    name = normalize_name(cell).replace("\\", "/").removeprefix("./")
     while name:
-        if (image := image_by_name.get(name)) is not None:
+        if image := image_by_name.get(name) or image_by_name.get(name.lower()):
             return image
         name = name.partition("/")[2]
     return None

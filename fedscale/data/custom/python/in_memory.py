@@ -18,6 +18,7 @@ import numpy as np
 from fedscale.data.custom import hashing, hub
 from fedscale.data.custom.conversion import convert_splits, existing_splits
 from fedscale.data.custom.images.decoding import Decoder
+from fedscale.data.custom.images.float_images import EXTREME_PIXELS_REVISION
 from fedscale.data.custom.joining import Tables
 from fedscale.data.custom.lazy_samples import map_samples
 from fedscale.data.custom.masks.mask_encoding import ANY_VALUE, AmbiguousMasksError
@@ -31,6 +32,7 @@ from fedscale.data.custom.metadata import (
 )
 from fedscale.data.custom.packing import InputLayout
 from fedscale.data.custom.python import objects
+from fedscale.data.custom.python.loader_transforms import mixing_function
 from fedscale.data.custom.python.object_hashes import hash_objects, members
 from fedscale.data.custom.stated_splits import stated_splits
 from fedscale.data.custom.table import (
@@ -43,6 +45,7 @@ from fedscale.data.custom.table import (
 from fedscale.data.custom.tables.chosen_columns import Exclusion
 from fedscale.data.custom.text.texts import Texts
 from fedscale.data.custom.values import TEXT_NOT_IMAGES, resize_to_square
+from fedscale.identity.datasets import identify_code
 
 held: dict[str, UserData] = {}
 """Datasets that were passed as Python objects, keyed by content hash."""
@@ -60,6 +63,7 @@ class Source:
     def __init__(self, value: Any, clients: objects.Clients | None) -> None:
         self.value = value
         self.clients = clients
+        self.mixing_function = mixing_function(value, clients)
         self._parsed: dict[tuple[str, str, str], Tables] = {}
         self._readings: dict[ReadOptions, UserData] = {}
 
@@ -129,6 +133,8 @@ class Source:
             also_hashed.append(data._related)
         if validation and data._is_split_by_runs:
             also_hashed.append(np.array([SPLIT_REVISION]))
+        if data.revision == EXTREME_PIXELS_REVISION:
+            also_hashed.append(np.array([data.revision]))
         if train._validation:
             also_hashed.append(np.array([data.metadata._validation]))
         sha = _hash_and_hold(data, *also_hashed)
@@ -154,17 +160,23 @@ def register(value: Any, clients: objects.Clients | None) -> str:
     """Keep a dataset from Python, and return its value of `data.name`."""
     source = Source(value, clients)
     name = f"{ARRAYS_PREFIX}{_naming_hash(source)[:12]}"
+    if source.mixing_function is not None:  # The same samples may also be in use without it.
+        name += f"-{identify_code(source.mixing_function).code[:8]}"
     earlier = sources.get(name)
     # Objects with the same usual reading may differ in an ignored column or a validation set.
     if earlier and earlier.value is not value:
-        may_differ = any(
-            each.has_columns or each.parse(DEFAULT_OPTIONS)[0]._validation
-            for each in (earlier, source)
-        )
+        may_differ = any(map(_has_unused_parts, (earlier, source)))
         if may_differ and earlier.fingerprint != source.fingerprint:
             name += f"-{source.fingerprint[:8]}"
     sources[name] = source
     return name
+
+
+def _has_unused_parts(source: Source) -> bool:
+    if source.has_columns:
+        return True
+    train, _ = source.parse(DEFAULT_OPTIONS)
+    return bool(train._validation) or train._other_columns is not None
 
 
 def _naming_hash(source: Source) -> str:
@@ -229,6 +241,8 @@ def _hash_and_hold(data: UserData, *extra_hashed_arrays: np.ndarray) -> str:
     # Samples with several inputs are packed into rows, whose layout is part of the content.
     if layout := InputLayout.read(data.metadata.preprocessing):
         arrays.append(np.array([repr(layout.entries)]))
+    if data._sampling is not None:
+        arrays += data._sampling.arrays
     sha = hashing.hash_arrays(
         *arrays, data.labels, data.testing, data.clients, *targets, *extra_hashed_arrays
     )

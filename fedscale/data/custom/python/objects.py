@@ -74,9 +74,14 @@ def read_clients(
     # `clients.train` and `clients.test` map client IDs to data. `clients.shared` is a test set that
     # belongs to no client, or None.
     shared = [] if clients.shared is None else [clients.shared]
-    split_pairs = _read_together(
-        [*clients.train.values(), *clients.test.values(), *shared], _chosen
-    )
+    positions = {client_id: position for position, client_id in enumerate(clients.train)}
+    own_tests = {
+        positions[client_id]: position
+        for position, client_id in enumerate(clients.test, len(clients.train))
+        if client_id in positions
+    }
+    sample_sets = [*clients.train.values(), *clients.test.values(), *shared]
+    split_pairs = _read_together(sample_sets, _chosen, own_tests)
 
     # The pairs are consumed in the same order: training sets, test sets, the shared test set.
     remaining_pairs = iter(split_pairs)
@@ -105,7 +110,7 @@ def read_clients(
 
 
 def _read_together(
-    sample_sets: list[Any], chosen: Columns
+    sample_sets: list[Any], chosen: Columns, own_tests: dict[int, int] | None = None
 ) -> list[tuple[RawSplit, RawSplit | None]]:
     """Return two splits for each sample set: its rows, and those marked as test rows or None."""
     # `as_dataset` turns a list of (sample, label) pairs into a dataset. `simplify` replaces a
@@ -115,7 +120,8 @@ def _read_together(
         return [hub.read_splits(source, *chosen) for source in sources]
     if all(map(torch_datasets.is_dataset, sources)):
         # PyTorch datasets are read in one call, so that their classes and image sizes agree.
-        return [(split, None) for split in torch_datasets.read_splits(sources, disjoint=True)]
+        splits = torch_datasets.read_splits(sources, disjoint=True, own_tests=own_tests)
+        return [(split, None) for split in splits]
     return [read_object(source, chosen) for source in sources]
 
 

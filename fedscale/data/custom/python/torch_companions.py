@@ -9,7 +9,7 @@ import numpy as np
 from fedscale.data.custom.images import companions
 from fedscale.data.custom.python.torch_classes import image_paths
 from fedscale.data.custom.python.torch_items import Items
-from fedscale.data.custom.table import BadDataError, Info
+from fedscale.data.custom.table import BadDataError, Info, path_columns
 
 
 def resolve_companions(splits: Sequence[Items], classes: Sequence[str]) -> list[np.ndarray | None]:
@@ -24,7 +24,17 @@ def resolve_companions(splits: Sequence[Items], classes: Sequence[str]) -> list[
         return [None] * len(splits)
     if problem := companions.pair_folders_problem(classes):
         raise BadDataError(f"{problem}, and data.name=FOLDER; otherwise rename the folders")
-    masks = companions.find_masks(all_paths)
+    labels = {
+        path: str(label)
+        for split, paths in zip(splits, paths_by_split, strict=True)
+        for path, label in zip(paths, split.labels.tolist(), strict=False)
+    }
+    masks = companions.find_masks(all_paths, labels)
+    if companions.lost_class(masks, labels):
+        raise BadDataError(
+            f"{companions.describe(masks, 'masks')}, but they form a class; rename its folder if "
+            "it is one, or else remove it"
+        )
     copies = companions.find_copies([path for path in all_paths if path not in masks])
     if masks:
         subject = companions.describe(masks, "masks")
@@ -32,6 +42,8 @@ def resolve_companions(splits: Sequence[Items], classes: Sequence[str]) -> list[
 
     names_by_split = []
     for number, (split, paths) in enumerate(zip(splits, paths_by_split, strict=True)):
+        if paths and all(paths):
+            split.fields = path_columns(paths) | split.fields
         rows = [row for row, path in enumerate(paths) if path not in masks]
         if len(rows) < len(paths):
             _keep_rows(split, rows)
@@ -48,3 +60,4 @@ def _keep_rows(split: Items, rows: list[int]) -> None:
     split.samples = [split.samples[row] for row in rows]
     split.indices = [split.indices[row] for row in rows]
     split.labels = split.labels[rows]
+    split.fields = {name: [values[row] for row in rows] for name, values in split.fields.items()}

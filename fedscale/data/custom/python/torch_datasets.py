@@ -12,7 +12,7 @@ The module `hub` handles Hugging Face datasets.
 from __future__ import annotations
 
 from collections import UserList
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -27,8 +27,10 @@ from fedscale.data.custom.python.torch_classes import (
     invalidates_class_names,
 )
 from fedscale.data.custom.python.torch_companions import resolve_companions
-from fedscale.data.custom.python.torch_items import Items, unzip
+from fedscale.data.custom.python.torch_items import Items, read_fields, unzip
 from fedscale.data.custom.python.torch_loaders import as_pair, is_loader, is_stream
+from fedscale.data.custom.python.torch_mixing import without_mixing
+from fedscale.data.custom.python.torch_samplers import random_draws
 from fedscale.data.custom.python.torch_samples import (
     combine_samples,
     common_image_format,
@@ -38,6 +40,7 @@ from fedscale.data.custom.python.torch_samples import (
 from fedscale.data.custom.table import BadDataError, RawSplit
 from fedscale.data.custom.validation import warn_if_black
 from fedscale.data.generators import GLOBAL, global_states
+from fedscale.data.sampling import Sampling
 
 _STACKED_NOTE = (
     "each sample's integer and float arrays have the same shape, and are stacked into one float "
@@ -45,21 +48,25 @@ _STACKED_NOTE = (
 )
 
 
-def read_splits(sources: Sequence[Any], disjoint: bool = False) -> list[RawSplit]:
+def read_splits(
+    sources: Sequence[Any], disjoint: bool = False, own_tests: dict[int, int] | None = None
+) -> list[RawSplit]:
     """Load all samples and labels of each PyTorch dataset or `DataLoader` into arrays.
 
     The 16-bit images of all splits are scaled to 8 bits by the same factor. `disjoint` says that
-    the sources may have no class in common.
+    the sources may have no class in common. `own_tests` maps the position of a client's training
+    set to that of its test set.
     """
+    sources = [without_mixing(source) for source in sources]
     with GLOBAL.seeded(0):
         if any(map(torch_random.is_random, sources)):
-            return _read_lazily(sources, disjoint)
+            return _read_lazily(sources, disjoint, own_tests or {})
         states = global_states()
         splits = [_read(source) for source in sources]
         # A transform may apply to so few samples that only a complete reading reveals it.
         has_drawn = global_states() != states
         if has_drawn and any(torch_random.is_random(source, everywhere=True) for source in sources):
-            return _read_lazily(sources, disjoint, everywhere=True)
+            return _read_lazily(sources, disjoint, own_tests or {}, everywhere=True)
     classes = align_classes(splits, disjoint)
     related = resolve_companions(splits, classes)
     # Images are decoded to `size`, and 16-bit pixels are shifted right by `shift` bits.
@@ -67,19 +74,28 @@ def read_splits(sources: Sequence[Any], disjoint: bool = False) -> list[RawSplit
     # The model has several inputs if a sample is, for example, a dictionary of arrays.
     are_multi_input = any(has_several_inputs(split.samples) for split in splits)
     return [
-        replace(_to_raw_split(split, classes, size, shift, are_multi_input), _related=numbers)
-        for split, numbers in zip(splits, related, strict=True)
+        replace(
+            _to_raw_split(split, classes, size, shift, are_multi_input),
+            _related=numbers,
+            _sampling=_sampling(source, split),
+        )
+        for source, split, numbers in zip(sources, splits, related, strict=True)
     ]
 
 
+def _sampling(source: Any, split: Items) -> Sampling | None:
+    draws = random_draws(source) if is_loader(source) else None
+    return draws.sampling(split.indices) if draws else None
+
+
 def _read_lazily(
-    sources: Sequence[Any], disjoint: bool, everywhere: bool = False
+    sources: Sequence[Any], disjoint: bool, own_tests: dict[int, int], everywhere: bool = False
 ) -> list[RawSplit]:
     """Do the work of `read_splits` for sources of which some have random transforms."""
     sources = [
         UserList(_read_stream(source)) if is_stream(source) else source for source in sources
     ]
-    readers = torch_lazy.open_readers(sources, disjoint, everywhere)
+    readers = torch_lazy.open_readers(sources, disjoint, everywhere, own_tests)
     splits = [reader.scan() for reader in readers]
     for reader in readers:
         _check_label_is_no_index(reader.examples)
@@ -93,8 +109,11 @@ def _read_lazily(
             indices=_indices_if_repeated(split),
             preprocessing=reader.preprocessing,
             _related=numbers,
+            _sampling=_sampling(source, split),
+            _other_columns=split.field_table(),
+            _has_item_fields=True,
         ).with_notes(*split.notes)
-        for reader, split, numbers in zip(readers, splits, related, strict=True)
+        for source, reader, split, numbers in zip(sources, readers, splits, related, strict=True)
     ]
 
 
@@ -153,6 +172,8 @@ def _read_collated(loader: Any, epoch: torch_loaders.Epoch) -> Items:
 
     # If the collate function drops or adds samples, their indices are unknown.
     items.indices = indices if len(indices) == len(items.samples) else None
+    if items.indices and isinstance(dataset[indices[0]], Mapping) and not items.fields:
+        items.fields = read_fields([dataset[index] for index in indices])
     items.relabelled = invalidates_class_names(dataset, indices, items.labels)
     return items
 
@@ -178,6 +199,8 @@ def _to_raw_split(
         indices=_indices_if_repeated(split),
         # `preprocessing` records the conversions that must also be applied to new inputs.
         preprocessing={"shift": shift} if has_images else {},
+        _other_columns=split.field_table(),
+        _has_item_fields=True,
     )
     first_sample = samples[0]
     if not are_multi_input and isinstance(first_sample, tuple):  # Its entries have been stacked.
@@ -190,8 +213,8 @@ def _to_raw_split(
 def _indices_if_repeated(split: Items) -> np.ndarray | None:
     """Return the samples' dataset indices if some occur twice, and otherwise None.
 
-    A loader may sample with replacement. The indices then keep all copies of a sample on the same
-    side when a test set is held out.
+    A sampler may list an index twice in every epoch. The indices then keep all copies of a sample
+    on the same side when a test set is held out.
     """
     if split.indices is not None and len(set(split.indices)) < len(split.indices):
         return np.array(split.indices)
@@ -232,6 +255,9 @@ def simplify(source: Any) -> Any:
     hub.check_not_streamed(source.dataset)
     if is_stream(source) or not torch_loaders.has_default_collate(source):
         return source
+    if random_draws(source):  # A subset of rows cannot carry the sampler.
+        _check_items_are_pairs(source.dataset)
+        return source
     # `epoch.indices` are the rows that the loader visits. `epoch.note` is a warning about them, for
     # example that `drop_last` omits samples, or "".
     epoch = torch_loaders.plan_epoch(source)
@@ -243,3 +269,13 @@ def simplify(source: Any) -> Any:
         if is_loader_readable:
             return source
     return source.dataset.select(epoch.indices)
+
+
+def _check_items_are_pairs(dataset: Any) -> None:
+    with GLOBAL.seeded(0):
+        item = dataset[0]
+    if as_pair(item) is None:
+        raise BadDataError(
+            "with a random sampler, a Hugging Face dataset needs a sample and a label in each row; "
+            "name the columns x and label, or pass loader.dataset"
+        )

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import socket
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -18,6 +18,7 @@ from fedscale.core.containers.slicing import batch_slices
 from fedscale.data.custom.images import decoding
 from fedscale.data.custom.lazy_samples import (
     Batch,
+    ChangedSampleError,
     LazySamples,
     Reader,
     UnreadableSampleError,
@@ -28,6 +29,7 @@ from fedscale.data.custom.masks.masks import are_masks
 from fedscale.data.custom.packing import InputLayout, common_layout, has_several_inputs
 from fedscale.data.custom.python import torch_loaders, torch_random, torch_transforms
 from fedscale.data.custom.python.torch_classes import invalidates_class_names
+from fedscale.data.custom.python.torch_fingerprints import Fingerprints, summarize
 from fedscale.data.custom.python.torch_items import Items, unzip
 from fedscale.data.custom.python.torch_samples import (
     combine_samples,
@@ -45,14 +47,19 @@ _CHUNK = 32
 _EXAMPLES = 8
 _HASHED_DRAWS = 256
 """The number of seeded draws, over all datasets, whose hash stands for the random transforms."""
+_READS_PER_CHECK = 50
+"""Of this many training samples, one is compared with its reading before the run."""
 
 
-def open_readers(sources: Sequence[Any], disjoint: bool, everywhere: bool) -> list[DatasetReader]:
+def open_readers(
+    sources: Sequence[Any], disjoint: bool, everywhere: bool, own_tests: Mapping[int, int]
+) -> list[DatasetReader]:
     """Return a reader for each dataset or loader, with one sample format for all.
 
     Args:
         sources: a training set and its held-out sets or, with `disjoint`, the sets of clients.
         everywhere: whether to search all samples for random transforms.
+        own_tests: for the position of a client's training set, that of its test set.
     """
     readers = [DatasetReader(source) for source in sources]
     random_readers = [
@@ -61,10 +68,12 @@ def open_readers(sources: Sequence[Any], disjoint: bool, everywhere: bool) -> li
         if torch_random.is_random(source, everywhere)
     ]
     # Another client's transform may describe that client's data, so only a test set lends its own.
-    lenders = [] if disjoint else [reader for reader in readers[1:] if reader not in random_readers]
+    shared_tests = [] if disjoint else readers[1:]
+    tests = {readers[train]: [readers[test]] for train, test in own_tests.items()}
     known: dict[int, Any] = {}
     for reader in random_readers:
         reader.hash_transforms(max(_EXAMPLES, _HASHED_DRAWS // len(random_readers)))
+        lenders = [test for test in tests.get(reader, shared_tests) if test not in random_readers]
         reader.choose_fixed_view([lender.dataset for lender in lenders], known, everywhere)
     examples = [reader.examples for reader in readers]
     size, shift = common_image_format(examples)
@@ -107,6 +116,8 @@ class DatasetReader(Reader):
         self._shift = 8
         self._layout: InputLayout | None = None
         self._shape: tuple[int, ...] | None = None
+        self._fingerprints: Fingerprints | None = None
+        self._num_reads = 0
 
     # Reading
 
@@ -115,7 +126,31 @@ class DatasetReader(Reader):
         if seeds is None:
             return Batch(self._stack(self._fixed_items(self.fixed, rows)))
         items = unzip(self.dataset, self._load(self.dataset, rows, seeds.tolist()))
+        self._check_unchanged(rows)
         return Batch(self._stack(items), items.labels if are_masks(items.labels) else None)
+
+    def _check_unchanged(self, rows: np.ndarray) -> None:
+        """Count training samples, and test whether some of them are still the same."""
+        checked = rows[-self._num_reads % _READS_PER_CHECK :: _READS_PER_CHECK]
+        self._num_reads += len(rows)
+        if not len(checked):
+            return
+        assert self._fingerprints is not None
+        has_changed = self._fingerprints.differ(checked, self._values(self.read(checked).samples))
+        if has_changed.any():
+            raise ChangedSampleError(
+                f"item {self.indices[checked[has_changed][0]]} of the dataset has changed during "
+                "training; leave its files alone while a run reads them, and start the run again"
+            )
+
+    def _values(self, samples: np.ndarray) -> np.ndarray:
+        """Return the samples as numbers. The rows of several inputs hold only their bits."""
+        if self._layout is None:
+            return samples
+        import torch
+
+        inputs = inputs_of(self._layout.unpack(torch.from_numpy(samples)))
+        return np.concatenate([batch.reshape(len(samples), -1).numpy() for batch in inputs], axis=1)
 
     def _fixed_items(self, dataset: Any, rows: np.ndarray) -> Items:
         items = unzip(dataset, self._load(dataset, rows, fixed_seeds(rows)))
@@ -195,8 +230,8 @@ class DatasetReader(Reader):
         if not np.array_equal(labels, other_labels, equal_nan=labels.dtype.kind == "f"):
             raise BadDataError(
                 "the dataset's random transforms change a sample's label, by which clients are "
-                "formed and scored; return fixed labels, and mix or change them in the "
-                "client_update of an fs.Algorithm"
+                "formed and scored; return fixed labels, and mix or change them in a "
+                "batch_transform"
             )
 
     def choose_fixed_view(
@@ -245,7 +280,9 @@ class DatasetReader(Reader):
     def scan(self) -> Items:
         """Read the fixed view of all samples. The result has their hashes in their place."""
         hashes = []
+        summaries = []
         labels = []
+        fields: dict[str, list[Any]] = {}
         self.is_grey = True
         for chunk in batch_slices(len(self.indices), _CHUNK):
             rows = np.arange(*chunk.indices(len(self.indices)))
@@ -253,15 +290,20 @@ class DatasetReader(Reader):
             samples = self._stack(items)
             _check_finite(samples, rows)
             hashes += hash_samples(samples).tolist()
+            summaries.append(summarize(self._values(samples)))
             labels.append(items.labels)
+            for name, values in items.fields.items():
+                fields.setdefault(name, []).extend(values)
             self.is_grey = self.is_grey and all(map(_is_grey, items.samples))
         if len({chunk.shape[1:] for chunk in labels}) > 1:
             raise BadDataError(
                 "the labels differ in shape between the dataset's items; make __getitem__ return a "
                 "label of the same shape for every sample"
             )
+        self._fingerprints = Fingerprints(np.concatenate(summaries))
         notes = [*items.notes, self._note]
         split = Items(self.dataset, hashes, np.concatenate(labels), notes, list(self.indices))
+        split.fields = {name: own for name, own in fields.items() if len(own) == len(hashes)}
         if isinstance(self.dataset, torch_random.Collated):
             split.dataset = self.dataset.dataset
             split.relabelled = invalidates_class_names(split.dataset, [*self.indices], split.labels)
@@ -271,6 +313,9 @@ class DatasetReader(Reader):
         """Return the samples that remain in the result of `scan`, which may have lost some."""
         assert scanned.indices is not None
         if len(scanned.indices) < len(self.indices):
+            assert self._fingerprints is not None
+            row_by_index = {index: row for row, index in enumerate(self.indices)}
+            self._fingerprints.keep([row_by_index[index] for index in scanned.indices])
             self.indices = scanned.indices
         self.hashes = np.array(scanned.samples, np.int64)
         return LazySamples([self], like=self.read(np.arange(1)).samples)

@@ -1,7 +1,7 @@
 """Read one epoch of a PyTorch `DataLoader`, respecting its sampler and collate function.
 
 fedscale shuffles and batches samples itself, so only the samples that a loader yields matter, not
-their order.
+their order. With a sampler that `torch_samplers` describes, these are all that it can draw.
 
 `plan_epoch` finds the indices that a loader visits, and `collate` loads them. Sources without
 indices go through `read_stream`. `as_pair` splits an item or a batch into its inputs and labels.
@@ -10,6 +10,7 @@ indices go through `read_stream`. `as_pair` splits an item or a batch into its i
 from __future__ import annotations
 
 import random
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -19,6 +20,7 @@ import numpy as np
 
 from fedscale.core.containers.slicing import batch_slices
 from fedscale.data.custom.packing import FlatInputs
+from fedscale.data.custom.python.torch_samplers import index_sampler, random_draws
 from fedscale.data.custom.table import LABELS, SAMPLES, TEXT_COLUMNS, BadDataError, name_key
 
 Pair = tuple[Any, Any]
@@ -27,6 +29,7 @@ MASKS = ("mask", "masks")
 """The keys of segmentation masks, which serve as labels if an item has no key such as "label"."""
 MAX_STREAM_ITEMS, MAX_STREAM_BYTES = 2_000_000, 2**31
 """Limits beyond which an iterable without a length is assumed to be endless."""
+_DEFAULT_BATCH_SIZE = 32
 _INPUT_KEYS = ("pixel_values", *SAMPLES, *TEXT_COLUMNS)
 """The keys under which a dictionary may hold its sample, such as "x" or "text", by preference.
 
@@ -93,7 +96,7 @@ def as_pair(item: Any) -> Pair | None:
     if sample is not None:
         return sample, label
     if len(item) > 2:  # The item has several inputs, as in {"a": …, "b": …, "label": …}.
-        return {name: value for name, value in item.items() if value is not label}, label
+        return {name: value for name, value in item.items() if name != label_key(item)}, label
     return None
 
 
@@ -102,13 +105,25 @@ def sample_of(item: Any) -> Any:
     return _field(item, _INPUT_KEYS)
 
 
+def sample_key(item: Mapping[Any, Any]) -> Any:
+    """Return the key of a dictionary's model input, or None."""
+    return _key(item, _INPUT_KEYS)
+
+
+def label_key(item: Mapping[Any, Any]) -> Any:
+    """Return the key of a dictionary's label, or None."""
+    return _key(item, (*LABELS, *MASKS))
+
+
 def _field(item: Any, names: Iterable[str]) -> Any:
     """Return a dictionary's value under the first of `names` that it has, or None."""
-    if not isinstance(item, Mapping):
-        return None
+    return item.get(_key(item, names)) if isinstance(item, Mapping) else None
+
+
+def _key(item: Mapping[Any, Any], names: Iterable[str]) -> Any:
     # `name_key` normalizes a key: "Fine Label" becomes "fine_label".
-    fields = {name_key(str(name)): value for name, value in item.items()}
-    return next((fields[name] for name in names if name in fields), None)
+    keys = {name_key(str(key)): key for key in item}
+    return next((keys[name] for name in names if name in keys), None)
 
 
 @contextmanager
@@ -174,9 +189,12 @@ def plan_epoch(loader: Any) -> Epoch:
     """Return the dataset indices that a `DataLoader` visits in one epoch.
 
     Shuffled indices are sorted, so that the dataset hash and run ID do not depend on the shuffle.
+    For a sampler with random draws, the result has each index that it can draw once.
     """
     from torch.utils.data import BatchSampler
 
+    if draws := random_draws(loader):
+        return _in_batches(draws.indices, loader.batch_size or _DEFAULT_BATCH_SIZE)
     sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
     with seeded(loader):
         # Two epochs reveal whether the sampler is random.
@@ -200,11 +218,21 @@ def plan_epoch(loader: Any) -> Epoch:
             num_dropped = len(_draw(sampler.sampler).indices) - len(first_epoch.indices)
             if num_dropped:
                 note = f"the DataLoader omits its last {num_dropped:,} samples (drop_last=True)"
+    _check_same_samples(loader, first_epoch, second_epoch)
     # The result of a custom `collate_fn` may depend on which samples share a batch, as with
     # padding. If the batches are the same in every epoch, they are therefore kept.
     if not shuffled and not has_default_collate(loader):
         return Epoch(first_epoch.batches, note)
-    return _sorted_epoch(first_epoch, second_epoch, batch_size, note)
+    return _in_batches(sorted(first_epoch.indices), batch_size, note)
+
+
+def _check_same_samples(loader: Any, first_epoch: Epoch, second_epoch: Epoch) -> None:
+    if Counter(first_epoch.indices) != Counter(second_epoch.indices):
+        raise BadDataError(
+            f"the DataLoader's sampler, a {type(index_sampler(loader)).__name__}, selects other "
+            "samples in every epoch, in a way that clients cannot follow; use a "
+            "WeightedRandomSampler or RandomSampler, or pass loader.dataset"
+        )
 
 
 def _draw(sampler: Any) -> Epoch:
@@ -217,17 +245,7 @@ def _draw(sampler: Any) -> Epoch:
     return Epoch(batches)
 
 
-def _sorted_epoch(first_epoch: Epoch, second_epoch: Epoch, batch_size: int, note: str) -> Epoch:
-    """Sort the indices of `first_epoch` and divide them into new batches.
-
-    If `second_epoch` visits other samples, a warning about that replaces `note`.
-    """
-    indices = sorted(first_epoch.indices)
-    if indices != sorted(second_epoch.indices):
-        note = (
-            "the DataLoader's sampler selects different samples in every epoch; one fixed draw of "
-            f"{len(indices):,} samples ({len(set(indices)):,} distinct) is used in all rounds"
-        )
+def _in_batches(indices: list[Any], batch_size: int, note: str = "") -> Epoch:
     batches = batch_slices(len(indices), batch_size)
     return Epoch([indices[batch] for batch in batches], note)
 
@@ -251,8 +269,8 @@ def collate(loader: Any, batches: list[list[Any]]) -> list[Any]:
     return items
 
 
-def unbatch(batch: Any) -> list[Pair]:
-    """Split a collated batch into (sample, label) pairs.
+def unbatch(batch: Any) -> list[Any]:
+    """Split a collated batch into (sample, label) pairs, or dictionaries if it has more fields.
 
     Raises:
         BadDataError: the batch does not consist of equally many samples and labels.
@@ -261,13 +279,31 @@ def unbatch(batch: Any) -> list[Pair]:
     try:
         if pair is not None:
             inputs, labels = pair
-            return list(zip(_unbatch_inputs(inputs, len(labels)), labels, strict=True))
+            pairs = list(zip(_unbatch_inputs(inputs, len(labels)), labels, strict=True))
+            return _with_fields(pairs, batch) if isinstance(batch, Mapping) else pairs
     except TypeError, ValueError:  # The labels have no length, or the lengths differ.
         pass
     raise BadDataError(
         "the DataLoader's batches are not (samples, labels) pairs with the batch dimension first; "
         "make its collate_fn return such pairs, or pass loader.dataset instead of the loader"
     )
+
+
+def _with_fields(pairs: list[Pair], batch: Mapping[Any, Any]) -> list[Any]:
+    """Return the items of a batch that is a dictionary, with its further fields if it has some."""
+    if sample_of(batch) is None:
+        return list(_unbatch_inputs(batch, len(pairs)))
+    roles = sample_key(batch), label_key(batch)
+    fields = {
+        name: values
+        for name, values in batch.items()
+        if name not in roles and (isinstance(values, list) or getattr(values, "ndim", 0) == 1)
+        if len(values) == len(pairs)
+    }
+    return [
+        dict(zip(roles, pair, strict=True)) | {name: fields[name][row] for name in fields}
+        for row, pair in enumerate(pairs)
+    ]
 
 
 def _unbatch_inputs(inputs: Any, batch_size: int) -> Any:
@@ -302,7 +338,22 @@ def are_columns(values: Sequence[Any], count: int) -> bool:
 
 def read_stream(source: Any) -> list[Any]:
     """Return the individual items of an iterable dataset or of a loader, in iteration order."""
+    if is_loader(source) and not is_stream(source.dataset):
+        _check_single_reading(source)
     values = finite(source, type(source).__name__)
     if is_loader(source) and source.batch_sampler is not None:
         return [pair for batch in values for pair in unbatch(batch)]
     return list(values)
+
+
+def _check_single_reading(loader: Any) -> None:
+    """Refuse a random sampler in a loader that can only be iterated over, which happens once."""
+    sampler = index_sampler(loader)
+    is_random = random_draws(loader) is not None
+    if not is_random and isinstance(sampler, Sized):  # A sampler without a length may be endless.
+        is_random = Counter(_draw(sampler).indices) != Counter(_draw(sampler).indices)
+    if is_random:
+        raise BadDataError(
+            f"this {type(loader).__name__} has its own __iter__, so clients cannot follow its "
+            "random sampler; pass its dataset and sampler in a torch.utils.data.DataLoader"
+        )

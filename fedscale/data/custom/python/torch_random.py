@@ -15,11 +15,12 @@ from fedscale.data.custom.python.torch_loaders import as_pair, is_loader, is_str
 from fedscale.data.custom.python.torch_samples import inputs_of, is_image
 from fedscale.data.custom.table import BadDataError
 from fedscale.data.generators import GLOBAL, fixed_seeds, global_states
+from fedscale.identity.datasets import own_generators
 
 _FIRST_READS = 8
 """The number of items that every dataset has to return twice."""
 _FURTHER_READS = 256
-"""The number of further items if a dataset uses a global generator without visible effect."""
+"""The number of further items if a dataset has or uses a generator without visible effect."""
 
 
 def is_random(source: Any, everywhere: bool = False) -> bool:
@@ -58,7 +59,8 @@ def items_vary(dataset: Any, indices: Sequence[Any], everywhere: bool = False) -
         states = global_states()
         if any(map(varies, indices if everywhere else spread(indices, _FIRST_READS))):
             return True
-        return global_states() != states and any(map(varies, spread(indices, _FURTHER_READS)))
+        may_draw = global_states() != states or bool(own_generators(dataset))
+        return may_draw and any(map(varies, spread(indices, _FURTHER_READS)))
 
 
 def _differ(first: Any, second: Any) -> bool:
@@ -115,9 +117,9 @@ def _check_collate(loader: Any, batches: Sequence[list[Any]]) -> None:
             )
         if len(results) > 1:
             raise BadDataError(
-                "the DataLoader's collate_fn is random, but fedscale forms the mini-batches "
-                "itself; move the augmentation into the dataset's __getitem__, or, if it mixes "
-                "samples, into the client_update of an fs.Algorithm"
+                "the DataLoader's collate_fn is random and does more than mix samples; move the "
+                "transforms of single samples into the dataset's __getitem__, or remove the "
+                "collate_fn and pass it as batch_transform="
             )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -18,7 +18,6 @@ if TYPE_CHECKING:
 
 _DEVIATIONS = 5
 """By how many standard errors a mean distance must be below chance."""
-_MAX_COMPARED_COLUMNS = 16
 _MULTIPLIER = np.uint64(0x9E3779B97F4A7C15)
 
 
@@ -32,6 +31,18 @@ def as_numbers(column: pa.ChunkedArray) -> np.ndarray:
         column = column.cast(pa.timestamp("us"), safe=False).cast(pa.int64())
     values = column.cast(pa.float64(), safe=False).to_numpy(zero_copy_only=False)
     return np.where(np.isinf(values), np.nan, values)
+
+
+def ranks(values: np.ndarray) -> np.ndarray:
+    """Number the distinct values in ascending order, from 0."""
+    return np.asarray(np.unique(values, return_inverse=True)[1])
+
+
+def column_ranks(column: pa.ChunkedArray) -> np.ndarray:
+    """Number a column's distinct values in ascending order, from 0."""
+    import pyarrow.compute as pc
+
+    return np.asarray(pc.rank(column, tiebreaker="dense").to_numpy().astype(np.int64) - 1)
 
 
 def copied_rows(columns: Mapping[str, pa.ChunkedArray], total: int) -> np.ndarray | None:
@@ -64,9 +75,9 @@ def is_below_chance(distances: np.ndarray, by_chance: np.ndarray, share: float) 
     return bool(distances.mean() < limit)
 
 
-def label_distances(labels: EncodedLabels, rows: np.ndarray) -> np.ndarray:
-    """Return how much the labels of consecutive `rows` differ."""
-    steps = np.abs(np.diff(labels.numbers[rows]))
+def label_distances(labels: EncodedLabels, rows: np.ndarray, lag: int = 1) -> np.ndarray:
+    """Return how much the labels of those `rows` differ that are `lag` places apart."""
+    steps = np.abs(labels.numbers[rows[lag:]] - labels.numbers[rows[:-lag]])
     are_ordered = labels.labels_are == "numbers"  # The classes are quantile bins.
     return np.asarray(steps if are_ordered else steps > 0)
 
@@ -100,36 +111,3 @@ class ColumnSample:
             _, first = np.unique(copies[rows], return_index=True)
             rows = rows[np.sort(first)]
         return ColumnSample(columns, labels, rows, _sampled(columns, rows))
-
-    def distances(self, values: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        """Return the label distances of rows with equal `values`, adjacent ones, and any ones."""
-        order = _sorting_order(values)
-        is_same = np.diff(values[order]) == 0
-        by_value = label_distances(self.labels, self.rows[order])
-        return by_value[is_same], by_value[~is_same], label_distances(self.labels, self.rows)
-
-    def has_alike_rows(self, name: str) -> bool:
-        """Return whether rows with one value of `name` agree in most other numeric features.
-
-        The comparison is with rows of adjacent values, which agree as well for a measurement.
-        """
-        order = _sorting_order(self.values[name])
-        is_same = np.diff(self.values[name][order]) == 0
-        others = self._numeric(other for other in self.values if other != name)
-        if not others or is_same.all() or not is_same.any():
-            return False
-        agreeing = 0
-        for other in others:
-            steps = np.nan_to_num(np.abs(np.diff(self.values[other][order])))
-            agreeing += steps[is_same].mean() < steps[~is_same].mean() / 2
-        return bool(2 * agreeing >= len(others))
-
-    def _numeric(self, names: Iterable[str]) -> list[str]:
-        numeric = [name for name in names if not is_string(self.columns[name])]
-        return numeric[:_MAX_COMPARED_COLUMNS]
-
-
-def _sorting_order(values: np.ndarray) -> np.ndarray:
-    """Return the indices that sort the known values, with ties in their given order."""
-    order = np.argsort(values, kind="stable")
-    return order[: np.count_nonzero(~np.isnan(values))]

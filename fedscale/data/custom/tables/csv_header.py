@@ -40,6 +40,7 @@ class Structure(NamedTuple):
     """The number of lines before the first row of data."""
     title_count: int
     """The number of non-empty rows above the table, such as titles."""
+    has_header: bool
 
 
 def detect_structure(text: str, known: set[str], sniff_length: int) -> Structure:
@@ -59,7 +60,8 @@ def detect_structure(text: str, known: set[str], sniff_length: int) -> Structure
     top_row = rows[top_index]
     typical_width = mode(len(row) for row in below or [top_row])
     width = max(len(top_row), typical_width)
-    if _is_data(top_row, below, known):  # There is no header, so the columns are numbered.
+    has_header = not _is_data(top_row, below, known)
+    if not has_header:  # The columns are numbered.
         names = [str(number + 1) for number in range(width)]
         first_data_row = top_index
     else:
@@ -73,7 +75,7 @@ def detect_structure(text: str, known: set[str], sniff_length: int) -> Structure
     title_count = sum(any(row) for row in rows[:top_index])
     if excel_hint:  # The hint was counted, but it is not a title.
         title_count -= 1
-    return Structure(separator, names, lines_above_body, title_count)
+    return Structure(separator, names, lines_above_body, title_count, has_header)
 
 
 def leading_lines(text: str, length: int) -> str:

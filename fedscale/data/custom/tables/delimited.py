@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING
 
 from fedscale.data import utf8
 from fedscale.data.custom.table import (
+    COLUMNS_REVISION,
     LABELS,
     PATH_LABEL,
     REVISION,
@@ -168,8 +169,8 @@ def read_cells(
     has_terminators = _has_terminators(_start(content))
     if has_terminators:
         content = bytearray(b"\n").join(line.rstrip(b"; ") for line in content.split(b"\n"))
-    structure, header_was_revised = _find_structure(_start(content), label, features)
-    separator, column_names, lines_above_body, title_count = structure
+    structure, header_revision = _find_structure(_start(content), label, features)
+    separator, column_names, lines_above_body, title_count, _ = structure
     body = _cut_to_body(content, lines_above_body)
     notes = []
     if title_count:
@@ -181,10 +182,11 @@ def read_cells(
         notes.append(f"{num_repeated_headers:,} repeated header rows are ignored")
     table, row_notes = drop_non_data_rows(table, _label_keys(label, features))
 
-    has_unusual_header = header_was_revised or num_repeated_headers > 0
+    has_unusual_header = header_revision > 0 or num_repeated_headers > 0
     revision = _revision(has_stray_quotes, has_indented_cell, has_unusual_header)
     if has_terminators:
         revision = _TERMINATORS_REVISION
+    revision = max(revision, header_revision)
     file_format = parsing.FileFormat(separator, _count_numbered_columns(column_names), revision)
     return file_format.attach(table), [*notes, *row_notes], separator
 
@@ -234,10 +236,10 @@ def _has_terminators(text: str) -> bool:
     return len(last_cells) > len(lines) / 2
 
 
-def _find_structure(text: str, label: str, feature_names: Sequence[str]) -> tuple[Structure, bool]:
+def _find_structure(text: str, label: str, feature_names: Sequence[str]) -> tuple[Structure, int]:
     """Detect a file's structure, given the column names that `read_cells` expects.
 
-    Also return whether a `label` that is a position has changed the header.
+    Also return the revision for a `label` that is a position and has changed the header, or 0.
     """
     # The header is recognized by a column name that is expected in it.
     feature_keys = {name_key(name) for name in feature_names if name and not name.isdecimal()}
@@ -247,12 +249,14 @@ def _find_structure(text: str, label: str, feature_names: Sequence[str]) -> tupl
 
     # A `label` such as "3" may be the position of a column instead of its name. The search above
     # has still expected the name "3", and may thus have taken a data row such as "7,3,1" for the
-    # header. Unless the columns are numbered anyway, the search is repeated without expected names.
+    # table's start. Unless a header numbers the columns, the search is repeated without names.
     label_is_position = label.isdecimal() and 0 < int(label) <= len(structure.names)
-    if label_is_position and not is_numbering(structure.names):
-        corrected = detect_structure(text, known=set(), sniff_length=SNIFF_LENGTH)
-        return corrected, corrected.names != structure.names
-    return structure, False
+    if not label_is_position or (structure.has_header and is_numbering(structure.names)):
+        return structure, 0
+    corrected = detect_structure(text, known=set(), sniff_length=SNIFF_LENGTH)
+    if corrected == structure:
+        return structure, 0
+    return corrected, _HEADER_REVISION if corrected.names != structure.names else COLUMNS_REVISION
 
 
 def _label_keys(label: str, feature_names: Sequence[str]) -> set[str]:

@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
+from shlex import quote
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from fedscale.data.checks.excerpt import MODEL_ROWS, quick_model
 from fedscale.data.custom.identities import as_strings, value_columns
 from fedscale.data.custom.labels import EncodedLabels
-from fedscale.data.custom.table import BadDataError, RawSplit
+from fedscale.data.custom.table import FILE, FOLDER, BadDataError, RawSplit, name_key
 from fedscale.data.custom.tables.column_sample import ColumnSample, copied_rows
 from fedscale.data.custom.tables.frame import (
     Frame,
@@ -23,11 +25,16 @@ from fedscale.data.custom.tables.frame import (
     is_string,
 )
 from fedscale.data.custom.tables.group_columns import names_persons
-from fedscale.data.custom.tables.label_leaks import non_features
+from fedscale.data.custom.tables.label_leaks import label_copy_names, may_number_records, numberings
+from fedscale.data.custom.tables.name_parts import has_digits
 from fedscale.data.custom.text import conversations
 
 if TYPE_CHECKING:
     import pyarrow as pa
+
+_LABEL_COPY = "a copy of the label"
+_MIN_SCORE = 0.05
+"""Below this score of the quick model, the features are hardly better than noise."""
 
 
 class Examination(NamedTuple):
@@ -37,11 +44,13 @@ class Examination(NamedTuple):
         train: the training split.
         sample: some rows of the remaining features, of which other samples than a table have none.
         copies: a hash of each row if the table has copied rows, or else None.
+        question: the error about a column whose role the user must state, or "".
     """
 
     train: RawSplit
     sample: ColumnSample
     copies: np.ndarray | None = None
+    question: str = ""
 
     @property
     def has_features(self) -> bool:
@@ -53,9 +62,10 @@ class Examination(NamedTuple):
         items = self.train.items
         inputs = set(items.columns.column_names) if self.has_features else set()
         for name, raw in value_columns(self.train).items():
-            if name not in self.sample.columns and is_prose(name, raw):
+            is_text = name not in (FOLDER, FILE) and is_prose(name, raw) and not has_digits(raw)
+            if is_text and name not in self.sample.columns:
                 continue
-            if is_id(name) and name not in self.sample.columns:  # Parsing could round long IDs.
+            if name not in self.sample.columns and is_id(name, raw):  # Parsing could round IDs.
                 yield name, raw if is_number_or_boolean(raw) else as_strings(raw)
                 continue
             with suppress(BadDataError):  # Only a feature must have a single type.
@@ -87,16 +97,43 @@ def examine(
     if train.built_in:
         return Examination(train, sample)
 
-    reasons = non_features(sample, clients)
-    if len(reasons) == len(features) and labels.labels_are == "numbers":
-        reasons = {}  # The target may simply be a function of the only feature.
+    reasons = numberings(sample, clients)
+    label_copies = label_copy_names(sample)
+    if len(label_copies) < len(features) or labels.labels_are != "numbers":
+        # Otherwise, the target may simply be a function of the only feature.
+        reasons |= dict.fromkeys(label_copies, _LABEL_COPY)
     for name, column in features.items():
         if draws_groups and names_persons(name, column) and len(column.unique()) < total:
             reasons[name] = "an ID"
     reasons = {name: reason for name, reason in reasons.items() if name not in frame._kept}
-    if not reasons:
-        return Examination(train, sample, copies)
-    remaining = {name: column for name, column in features.items() if name not in reasons}
-    train = replace(train, items=frame.leaving_out(reasons))
-    copies = copied_rows(remaining, total)
-    return Examination(train, ColumnSample.of(remaining, labels, total, copies), copies)
+    if reasons:
+        remaining = {name: column for name, column in features.items() if name not in reasons}
+        train = replace(train, items=frame.leaving_out(reasons))
+        copies = copied_rows(remaining, total)
+        sample = ColumnSample.of(remaining, labels, total, copies)
+    return Examination(train, sample, copies, _question(train, sample))
+
+
+def _question(train: RawSplit, sample: ColumnSample) -> str:
+    """Return the error about a column that is either the main feature or a leak, or ""."""
+    frame: Frame = train.items
+    for name in sample.columns:
+        if name not in frame._kept and may_number_records(name, sample):
+            cause = f"the distinct integers of column {name} predict the label"
+            return f"{cause}; {_either(name, 'they are measurements', 'they number the records')}"
+    copies = [name for name, reason in frame._left_out.items() if reason == _LABEL_COPY]
+    label = name_key(train.label)
+    is_named_so = any(len(label) > 1 and label in name_key(name) for name in copies)
+    if not (copies and sample.columns) or is_named_so:
+        return ""
+    rows = np.sort(sample.rows[:MODEL_ROWS])
+    if quick_model(sample.columns, sample.labels, rows, groups=None).score() > _MIN_SCORE:
+        return ""
+    names = "+".join(copies)
+    cause = f"column {names} determines the label, and the others hardly predict it"
+    return f"{cause}; {_either(names, 'it is a feature', 'it copies the label')}"
+
+
+def _either(name: str, feature: str, leak: str) -> str:
+    name = quote(name)
+    return f"set data.keep_columns={name} if {feature}, or data.exclude_columns={name} if {leak}"

@@ -25,6 +25,7 @@ from fedscale.core.containers.slicing import batch_slices
 from fedscale.data.custom import offsets
 from fedscale.data.custom.labels import similar_names
 from fedscale.data.custom.table import (
+    COLUMNS_REVISION,
     TEXT_COLUMNS,
     BadDataError,
     Info,
@@ -52,9 +53,12 @@ MAX_CATEGORIES = 100
 """Maximum number of distinct strings in a categorical column."""
 _MAX_KEPT_CATEGORIES = 1000
 """The same limit for a column in `data.keep_columns`."""
-_ID = re.compile(r"(^|[\W_])(id|uid|uuid|guid)$|^(index|idx|nr|no|row|rows|#)\.?$", re.I)
+_ID = re.compile(r"(^|[\W_])(id|uid|uuid|guid)$|^(idx|nr|#)\.?$|^no\.$", re.I)
 _CAMEL_CASE_ID = re.compile(r"[a-z](ID|Id)$")
-"""Together with `_ID`, matches names of identifier columns: PassengerId, customer_id, index."""
+"""Together with `_ID`, matches names of identifier columns: PassengerId, customer_id, idx."""
+COUNTER = re.compile(r"(index|no|rows?)\.?", re.I)
+"""Matches everyday words that may name a row counter, or else a quantity such as nitric oxide."""
+_EXPECTED_REPEATS = 10
 
 
 @dataclass(frozen=True)
@@ -181,9 +185,7 @@ class Frame:
                 "has; use the same columns in both sets"
             )
         try:
-            both = pa.concat_tables(
-                [self.columns, test.columns.select(names)], promote_options="permissive"
-            )
+            both = parsing.concatenate([self.columns, test.columns.select(names)])
         except pa.ArrowException as error:
             raise BadDataError(
                 f"column types differ between the training and {_split_name} sets "
@@ -244,7 +246,7 @@ class Frame:
         that is usable as categories stays so, because the same run ID must give the same features.
         """
         column = infer_type(name, raw)
-        is_free = is_string(column) and name not in self._kept and not is_id(name)
+        is_free = is_string(column) and name not in self._kept and not is_id(name, column)
         if not (is_free and has_high_cardinality(self._training_rows(column))):
             return column, False
         dates = month_names.parse_dates(column)
@@ -316,7 +318,11 @@ class Frame:
             training_rows = self._training_rows(column)
             if not self._why_ignored(name, column):
                 return ""
-            if is_string(column) and not is_id(name) and has_high_cardinality(training_rows):
+            if (
+                is_string(column)
+                and not is_id(name, column)
+                and has_high_cardinality(training_rows)
+            ):
                 text_names.append(name)
         # A column with one of the usual names in `TEXT_COLUMNS` takes precedence.
         by_key = names_by_key(text_names)
@@ -352,7 +358,9 @@ class Frame:
                 ignored[name or "an unnamed column"] = reason
                 continue
             if has_month_names:
-                revision = month_names.REVISION
+                revision = max(revision, month_names.REVISION)
+            if name not in self._kept and (_has_id_name(name) or COUNTER.fullmatch(name.strip())):
+                revision = COLUMNS_REVISION
             encoder = ColumnEncoder.fit(name, column, training)
             if holds_dates(column):
                 date_format = date_formats.get(name) or parsing.date_format(raw)
@@ -373,7 +381,7 @@ class Frame:
                 "categorical column, or name one in data.keep_columns"
             )
         if any(encoder.offset for encoder in encoders):
-            revision = offsets.REVISION
+            revision = max(revision, offsets.REVISION)
             notes.append(offsets.NOTE)
         if missing_counts:
             notes.append(_missing_values_note(missing_counts))
@@ -495,9 +503,32 @@ def is_string(column: pa.ChunkedArray) -> bool:
     return bool(kinds.is_string(column.type) or kinds.is_large_string(column.type))
 
 
-def is_id(name: str) -> bool:
-    """Return whether a column's name is that of an identifier."""
+def is_id(name: str, column: pa.ChunkedArray) -> bool:
+    """Return whether a column has the name of an identifier, and values that fit it."""
+    if not COUNTER.fullmatch(name.strip()):
+        return _has_id_name(name) and not has_fractions(column)
+    if is_string(column):
+        return has_high_cardinality(column)
+    return _is_number(column) and (_is_row_number(column) or counts_with_gaps(column.to_numpy()))
+
+
+def _has_id_name(name: str) -> bool:
     return bool(_ID.search(name.strip()) or _CAMEL_CASE_ID.search(name.strip()))
+
+
+def has_fractions(column: pa.ChunkedArray) -> bool:
+    """Return whether a column has numbers that are not whole."""
+    import pyarrow.types as kinds
+
+    return kinds.is_floating(column.type) and bool((np.modf(column.to_numpy())[0] > 0).any())
+
+
+def counts_with_gaps(values: np.ndarray) -> bool:
+    """Return whether distinct integers are so dense that measurements would have repeated."""
+    ordered = np.sort(values.astype(np.float64))
+    if not len(ordered) or not (np.diff(ordered) >= 1).all() or np.modf(ordered)[0].any():
+        return False
+    return bool(len(ordered) ** 2 / 2 > _EXPECTED_REPEATS * np.ptp(ordered))
 
 
 def has_high_cardinality(training_rows: pa.ChunkedArray) -> bool:
@@ -517,7 +548,7 @@ def _reason_to_ignore(name: str, column: pa.ChunkedArray, training_rows: pa.Chun
         return "empty"
     if not name.strip() or name.startswith("Unnamed: "):  # pandas' name for a nameless column
         return "row numbers"
-    if is_id(name):
+    if is_id(name, training_rows):
         return "an ID"
     if is_string(column):
         num_distinct = pc.count_distinct(training_rows).as_py()

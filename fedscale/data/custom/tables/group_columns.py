@@ -1,57 +1,60 @@
-"""Find the columns of a table that identify groups of rows, such as the visits of one patient."""
+"""Find the columns whose names say that they identify groups, such as the visits of one patient."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
 import numpy as np
 
+from fedscale.data.custom.labels import EncodedLabels
 from fedscale.data.custom.table import name_key
-from fedscale.data.custom.tables.column_sample import ColumnSample, is_below_chance
-from fedscale.data.custom.tables.frame import is_id, is_string
+from fedscale.data.custom.tables.frame import has_fractions, is_string
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
-_PERSON = re.compile(
-    r"(patient|subject|subj|participant|mrn)[\W_]*(id|no|nr|nbr|num|number|code)?\.?"
-)
+_NUMBER = r"[\W_]*(id|no|nr|nbr|num|number|#)\.?"
+_PERSON = re.compile(rf"(patient|subj|participant|mrn)({_NUMBER}|_?code)?|subject{_NUMBER}")
+_SUBJECT = re.compile(r"subject(_?code)?")
+"""This everyday word may also mean a course or a topic."""
+_SUBJECT_CODE = r"(?i)^(s|sub|subj|subject|p|pt|patient|participant)[\W_]?\d+$"
 _MIN_PERSONS = 3
-_MIN_GROUPS = 5
+_MIN_SUBJECTS = 10
 _MANY_GROUPS = 20
-"""With fewer values, a column may well be a category, such as the type of a ward."""
-_MAX_GROUP_SHARE = 0.2
-_CATEGORY_ROWS = 20
-"""Strings with this many rows per value need further evidence that they are no categories."""
+"""With fewer values, an ID may well stand for a category, such as the type of a ward."""
 
 
 def names_persons(name: str, column: pa.ChunkedArray) -> bool:
     """Return whether a column has the numbers or codes of patients or subjects."""
+    is_subject = may_name_subjects(name, column)
+    if not (is_subject or _PERSON.fullmatch(name_key(name))) or has_fractions(column):
+        return False
+    sizes = column.drop_null().value_counts().field("counts").to_numpy()
+    if not is_subject or (is_string(column) and _all_match(column, _SUBJECT_CODE)):
+        return len(sizes) >= _MIN_PERSONS
+    # A study measures each of its subjects equally often.
+    return len(sizes) >= _MIN_SUBJECTS and sizes.min() == sizes.max() > 1
+
+
+def may_name_subjects(name: str, column: pa.ChunkedArray) -> bool:
+    """Return whether a column called subject has numbers, or codes such as M01 and F01."""
+    if not _SUBJECT.fullmatch(name_key(name)):
+        return False
+    if is_string(column):
+        return _all_match(column, r"^\D?\d+$") or _all_match(column, _SUBJECT_CODE)
+    return True
+
+
+def _all_match(column: pa.ChunkedArray, pattern: str) -> bool:
     import pyarrow.compute as pc
 
-    if not _PERSON.fullmatch(name_key(name)):
-        return False
-    is_topic = (
-        name_key(name) == "subject"
-        and is_string(column)
-        and not pc.all(pc.match_substring_regex(column[:200], r"^\S*\d\S*$")).as_py()
-    )
-    return not is_topic and len(column.drop_null().unique()) >= _MIN_PERSONS
+    return bool(pc.all(pc.match_substring_regex(column.unique(), pattern)).as_py())
 
 
-def is_group_id(
-    name: str, codes: np.ndarray, sample: ColumnSample, clients: np.ndarray | None
-) -> bool:
+def is_group_id(codes: np.ndarray, clients: np.ndarray | None) -> bool:
     """Return whether an ID that is not a feature groups the rows; `codes` numbers its values."""
-    count = np.count_nonzero(np.bincount(codes))
-    if not _MIN_GROUPS <= count < len(codes):
-        return False
-    within, _, by_chance = sample.distances(codes[sample.rows].astype(np.float64))
-    if is_below_chance(within, by_chance, share=1):
-        return True
-    if not is_id(name) or count < _MANY_GROUPS:
+    if not _MANY_GROUPS <= np.count_nonzero(np.bincount(codes)) < len(codes):
         return False
     if clients is None:
         return True
@@ -59,25 +62,12 @@ def is_group_id(
     return bool((pairs[1:] == pairs[:-1]).any())
 
 
-def features_like_ids(
-    sample: ColumnSample, features: Mapping[str, pa.ChunkedArray]
-) -> Iterator[str]:
-    """Yield the features that act as the IDs of groups, judging by their values alone.
-
-    Rows with the same ID have similar labels. Unlike adjacent measurements, adjacent IDs do not.
-    """
-    for name, column in features.items():
-        values = sample.values[name]
-        _, sizes = np.unique(values[~np.isnan(values)], return_counts=True)
-        if len(sizes) < _MANY_GROUPS or not 1 < sizes.max() <= _MAX_GROUP_SHARE * len(values):
-            continue
-        within, between, by_chance = sample.distances(values)
-        if not is_below_chance(within, by_chance, share=0.5):
-            continue
-        if is_string(column):
-            has_small_groups = len(column) < _CATEGORY_ROWS * len(column.unique())
-            acts_as_id = has_small_groups or sample.has_alike_rows(name)
-        else:
-            acts_as_id = between.mean() > max(by_chance.mean() / 2, 2 * within.mean())
-        if acts_as_id:
-            yield name
+def confines_classes(groups: np.ndarray, labels: EncodedLabels, rows: np.ndarray | slice) -> bool:
+    """Return whether most of the rows' classes have a single group, as with an ID of the class."""
+    if labels.labels_are != "classes" or len(labels.names) < 2:
+        return False
+    classes = labels.numbers[rows]
+    some_group = np.zeros(len(labels.names), np.int64)
+    some_group[classes] = groups
+    has_several = np.bincount(classes, weights=groups != some_group[classes]) > 0
+    return bool(has_several[classes].mean() < 0.5)

@@ -1,4 +1,4 @@
-"""Find the columns of a table that are no features: copies of the label, and row numbers.
+"""Find the columns of a table that are no features: copies of the label, and record numbers.
 
 A measurement that happens to separate the classes, such as a petal's length, is neither.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -19,21 +20,32 @@ from fedscale.data.custom.tables.column_sample import (
     is_below_chance,
     label_distances,
 )
-from fedscale.data.custom.tables.frame import is_number_or_boolean, is_string
+from fedscale.data.custom.tables.frame import (
+    COUNTER,
+    counts_with_gaps,
+    holds_dates,
+    is_number_or_boolean,
+    is_string,
+)
 from fedscale.data.custom.tables.group_columns import names_persons
-from fedscale.data.custom.tables.series import holds_times
+from fedscale.data.custom.tables.series import is_regular
 from fedscale.data.partition.partitioning import group_rows
 
+if TYPE_CHECKING:
+    import pyarrow as pa
+
 _MIN_SAMPLES_PER_CLASS = 5
-_MIN_VALUES_PER_INTERVAL = 5
-"""The distinct values that an interval needs if a class occupies several intervals."""
+_MIN_INTERVAL = 5
 _MIN_ROWS = 10
 _MIN_NUMBERS = 20
 """The distinct values from which integers may be row numbers, or a target may have a copy."""
 _MAX_SITES = 100
 _FALSE_ALARM_RATE = 0.01
 """The probability with which some feature may be left out if the labels are random."""
-_RECORD_NUMBER = re.compile(r"(patient|subject|record|case|sample|mrn)[\W_]*(no|nr|number)?\.?")
+_RECORD_NUMBER = re.compile(
+    r"(record|case|sample|serial|row|accession)[\W_]*(no|nr|num|number)\.?|accession|row_?names|pid"
+)
+_ANY_NUMBER = re.compile(r"(^|[\W_])(no|nr|num|number|code|key|record|case|sample)\.?$")
 
 
 def label_copies(features: Mapping[str, np.ndarray], labels: np.ndarray) -> list[str]:
@@ -113,23 +125,41 @@ def _class_indicators(features: Mapping[str, np.ndarray], classes: np.ndarray) -
     return list(indicated) if len(set(indicated.values())) >= count - 1 else []
 
 
-def non_features(sample: ColumnSample, clients: np.ndarray | None) -> dict[str, str]:
-    """Return the columns of a table that must not be features, each with the reason."""
-    copies = label_copies(sample.values, _label_values(sample.labels, sample.rows))
-    reasons = dict.fromkeys(copies, "a copy of the label")
+def label_copy_names(sample: ColumnSample) -> list[str]:
+    """Return the columns of a table that copy its label."""
+    return label_copies(sample.values, _label_values(sample.labels, sample.rows))
+
+
+def numberings(sample: ColumnSample, clients: np.ndarray | None) -> dict[str, str]:
+    """Return the columns that number the clients, rows or records, each with the reason."""
+    reasons = {}
     sites = _site_rows(clients)
     for name, column in sample.columns.items():
-        if name in reasons or holds_times(name, column):
+        if holds_dates(column):
             continue
+        is_record = _RECORD_NUMBER.fullmatch(name_key(name)) or names_persons(name, column)
         if sites and _copies_clients(name, sample, clients):
             reasons[name] = "a copy of the client"
         elif not _has_integers(name, sample):
             continue
-        elif sites and _numbers_site_rows(name, sample, sites):
+        elif sites and _counts_site_rows(column, sites):
             reasons[name] = "each client's row numbers"
-        elif _reveals_label(name, sample, restarts=len(sites)):
-            reasons[name] = "row numbers that reveal the label"
+        elif is_record and (sites or _follows_label(sample.values[name], sample)):
+            reasons[name] = "record numbers"
     return reasons
+
+
+def may_number_records(name: str, sample: ColumnSample) -> bool:
+    """Return whether distinct integers predict the label, and may or may not be a measurement."""
+    values = sample.values[name]
+    if not _has_integers(name, sample) or len(np.unique(values)) < len(values):
+        return False
+    if sample.labels.labels_are == "classes" and _determines_class(values, sample):
+        return True
+    all_values = as_numbers(sample.columns[name])
+    is_counter = counts_with_gaps(all_values) and not is_regular(all_values)
+    is_named = COUNTER.fullmatch(name.strip()) or _ANY_NUMBER.search(name_key(name))
+    return bool(is_counter or is_named) and _follows_label(values, sample)
 
 
 def _has_integers(name: str, sample: ColumnSample) -> bool:
@@ -158,59 +188,24 @@ def _copies_clients(name: str, sample: ColumnSample, clients: np.ndarray | None)
     return bool(is_code) and len(distinct) == len(np.unique(owners))
 
 
-def _numbers_site_rows(name: str, sample: ColumnSample, sites: list[np.ndarray]) -> bool:
-    distinct = len(np.unique(sample.values[name]))
-    if distinct < _MIN_ROWS:
-        return False
-    if _RECORD_NUMBER.fullmatch(name_key(name)) and distinct >= _MIN_NUMBERS:
-        return True
-    values = as_numbers(sample.columns[name])
+def _counts_site_rows(column: pa.ChunkedArray, sites: list[np.ndarray]) -> bool:
+    values = as_numbers(column)
     return all((np.diff(np.sort(values[rows])) == 1).all() for rows in sites)
 
 
-def _reveals_label(name: str, sample: ColumnSample, restarts: int) -> bool:
-    """Return whether integers number the rows or records, and were given in the labels' order."""
-    values = sample.values[name]
-    distinct = len(np.unique(values))
-    if distinct < _MIN_NUMBERS:
-        return False
-    is_unique = distinct == len(values)
-    if is_unique and _is_sorted(values[np.argsort(sample.rows)], restarts):
-        distances = label_distances(sample.labels, sample.rows[np.argsort(values)])
-        if is_below_chance(distances, label_distances(sample.labels, sample.rows), share=1):
-            return True
-    if sample.labels.labels_are != "classes":
-        return False
-    if not _determines_class(values, sample.labels.numbers[sample.rows], len(sample.values)):
-        return False
-    return is_unique or names_persons(name, sample.columns[name]) or sample.has_alike_rows(name)
+def _follows_label(values: np.ndarray, sample: ColumnSample) -> bool:
+    """Return whether rows with adjacent values have similar labels, or these have a trend."""
+    rows = sample.rows[np.argsort(values, kind="stable")]
+    lower, upper = np.array_split(sample.labels.numbers[rows], 2)
+    if is_below_chance(lower, upper, share=1) or is_below_chance(upper, lower, share=1):
+        return True
+    distances = label_distances(sample.labels, rows)
+    return is_below_chance(distances, label_distances(sample.labels, sample.rows), share=1)
 
 
-def _is_sorted(values: np.ndarray, restarts: int) -> bool:
-    rises = np.count_nonzero(np.diff(values) > 0)
-    return bool(min(rises, len(values) - 1 - rises) <= restarts)
-
-
-def _determines_class(values: np.ndarray, labels: np.ndarray, candidates: int) -> bool:
-    """Return whether a few thresholds divide the values into intervals of one class each."""
-    classes = np.count_nonzero(np.bincount(labels))
-    if classes < 2 or len(labels) < _MIN_SAMPLES_PER_CLASS * classes:
-        return False
-    order = np.argsort(values)
-    is_new_value = np.diff(values[order]) != 0
-    is_new_class = np.diff(labels[order]) != 0
-    if (is_new_class & ~is_new_value).any():
-        return False
-    distinct = int(is_new_value.sum()) + 1
-    starts = np.flatnonzero(is_new_class[is_new_value]) + 1
-    interval_sizes = np.diff(starts, prepend=0, append=distinct)
-    if len(interval_sizes) != classes and interval_sizes.min() < _MIN_VALUES_PER_INTERVAL:
-        return False
-
-    # A mapping chooses the thresholds, the first class, and another class after each threshold.
-    thresholds = len(starts)
-    log_choices = (
-        math.lgamma(distinct) - math.lgamma(thresholds + 1) - math.lgamma(distinct - thresholds)
-    )
-    log_mappings = log_choices + math.log(classes) + thresholds * math.log(classes - 1)
-    return log_mappings < _log_limit(labels, candidates)
+def _determines_class(values: np.ndarray, sample: ColumnSample) -> bool:
+    """Return whether a few thresholds divide distinct values into intervals of one class each."""
+    classes = sample.labels.numbers[sample.rows[np.argsort(values)]]
+    starts = np.flatnonzero(np.diff(classes)) + 1
+    sizes = np.diff(starts, prepend=0, append=len(classes))
+    return bool(len(classes) >= _MIN_NUMBERS and len(sizes) > 1 and sizes.min() >= _MIN_INTERVAL)

@@ -9,7 +9,8 @@ their own.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
@@ -66,6 +67,8 @@ The group captures a plus or minus sign, so that replacing the match by it turns
 """
 _WORD = r"^.{0,20}[a-df-zA-DF-Z]"
 """Matches a cell with an early letter, other than that of an exponent."""
+_MAX_NUMBERED_CATEGORIES = 20
+_ROWS_PER_CATEGORY = 4
 _MAX_CODES = 100
 """With more distinct labels than this, labels such as 1.10 are not suspected to be class codes."""
 
@@ -255,7 +258,7 @@ def parse_column(name: str, column: pa.ChunkedArray, mark: str = ".") -> pa.Chun
         mark: the decimal mark.
 
     Raises:
-        BadDataError: a mostly numeric column has a value that is neither a number nor missing.
+        BadDataError: a column of many numbers has a value that is neither a number nor missing.
     """
     import pyarrow as pa
 
@@ -272,8 +275,61 @@ def parse_column(name: str, column: pa.ChunkedArray, mark: str = ".") -> pa.Chun
         return distinct.by_row(booleans)
     if (dates := parse_dates(text)) is not None:
         return distinct.by_row(dates)
+    if _has_few_values(column):  # such as 0, 1, 2 and 3+
+        return mask_empty(column)
+    if may_contain(text, "+") and (numbers := _cast(without_open_ends(text), pa.float64())):
+        return distinct.by_row(numbers)
     _reject_mixed(name, distinct, text, mark)
     return mask_empty(column)
+
+
+def _has_few_values(column: pa.ChunkedArray) -> bool:
+    """Return whether a column repeats so few values that its numbers may be categories."""
+    limit = min(_MAX_NUMBERED_CATEGORIES, len(column) / _ROWS_PER_CATEGORY)
+    return len(column[:FIRST_ROWS].unique()) <= limit and len(column.unique()) <= limit
+
+
+def without_open_ends(text: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Replace each open-ended number, such as the age 90+, by its bound."""
+    import pyarrow.compute as pc
+
+    return pc.replace_substring_regex(text, r"^(\d+)\+$", r"\1")
+
+
+def concatenate(tables: Sequence[pa.Table]) -> pa.Table:
+    """Join tables, of which only some may have a category such as 3+ among a column's numbers.
+
+    Raises:
+        ArrowException: the types of another column differ.
+    """
+    import pyarrow as pa
+
+    types: dict[str, set[pa.DataType]] = defaultdict(set)
+    for schema in {table.schema.remove_metadata() for table in tables}:
+        for column in schema:
+            types[column.name].add(column.type)
+    for name, own_types in types.items():
+        has_strings = own_types & {pa.string(), pa.large_string()}
+        has_numbers = own_types & {pa.int64(), pa.float64()}
+        if has_strings and has_numbers and all(name in table.column_names for table in tables):
+            tables = _with_common_categories(tables, name)
+    return pa.concat_tables(tables, promote_options="permissive")
+
+
+def _with_common_categories(tables: Sequence[pa.Table], name: str) -> Sequence[pa.Table]:
+    """Convert a column to strings if it has a few values, and mostly integers in every table."""
+    import pyarrow as pa
+    import pyarrow.compute as pc
+
+    columns = [to_strings(table[name]) for table in tables]
+    shares = [pc.mean(pc.match_substring_regex(own, r"^-?\d+$")).as_py() or 0 for own in columns]
+    joined = pa.chunked_array([chunk for column in columns for chunk in column.chunks])
+    if min(shares) <= 0.5 or not _has_few_values(joined):
+        return tables
+    return [
+        table.set_column(table.column_names.index(name), name, column)
+        for table, column in zip(tables, columns, strict=True)
+    ]
 
 
 def _parse_numbers(text: pa.ChunkedArray, mark: str) -> pa.ChunkedArray | None:

@@ -256,7 +256,7 @@ def _encode_numbers_or_dates(
     expects_dates = encoder.origin is not None  # Only the encoder of a date column has an origin.
     column = without_dictionary(column)
     if is_string(column):
-        text = parsing.to_strings(column)
+        text = parsing.without_open_ends(parsing.to_strings(column))
         dates = parsing.parse_dates(text, encoder.date_format) if expects_dates else None
         if expects_dates and dates is None:
             dates = month_names.parse_dates(text)

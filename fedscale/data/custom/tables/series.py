@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from fedscale.data.custom.labels import EncodedLabels
 from fedscale.data.custom.table import name_key
 from fedscale.data.custom.tables.column_sample import (
     ColumnSample,
@@ -15,19 +16,21 @@ from fedscale.data.custom.tables.column_sample import (
     is_below_chance,
     label_distances,
 )
-from fedscale.data.custom.tables.frame import holds_dates, is_number_or_boolean
+from fedscale.data.custom.tables.frame import holds_dates
 from fedscale.data.partition.partitioning import group_rows
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
-_DATE = re.compile(r"(^|_)(date|datetime|timestamp)$")
-_CLOCK = re.compile(r"t|ts|time|time_?step|step|second|minute|hour|day|week|month|year")
-"""These names may also denote durations or categories, so the rows must be in their order."""
+_ROW_DATE = re.compile(r"(date|time|date_?time|time_?stamp|day|ds|__index_level_.*|unnamed:.*)?")
+"""Matches the names that give the date of the row itself, unlike first_registration."""
 _BIRTH = re.compile(r"birth|born|(^|_)dob($|_)")
 _MIN_DATES = 5
 _MAX_DISTANCE = 0.8
 """The largest label distance of neighbours, relative to chance: an autocorrelation of 0.36."""
+_TREND_SHARE = 0.2
+"""Over a twentieth of the rows, a steady trend adds less than this share of a random distance."""
+_REGULAR_SHARE = 0.7
 _MAX_KEYS = 8
 _ROWS_PER_KEY = 10
 """A column can tell several series apart if it has at least this many rows per value."""
@@ -41,18 +44,31 @@ class Series(NamedTuple):
     times: np.ndarray
 
 
-def holds_times(name: str, column: pa.ChunkedArray) -> bool:
-    """Return whether a typed column says when each row was recorded."""
-    key = name_key(name)
-    if holds_dates(column):
-        return not _BIRTH.search(key)
-    if not is_number_or_boolean(column) or _BIRTH.search(key):
+def holds_periods(column: pa.ChunkedArray) -> bool:
+    """Return whether strings are periods such as 1970 Q1 or 2024-02, which sort by time."""
+    import pyarrow.compute as pc
+
+    pattern = r"^(19|20)\d\d[-/ ]?(Q\d|[MW]?[0-5]\d)$"
+    return bool(pc.all(pc.match_substring_regex(column, pattern)).as_py())
+
+
+def is_regular(times: np.ndarray) -> bool:
+    """Return whether most of the times are evenly spaced, and have equally many rows."""
+    distinct, sizes = np.unique(times, return_counts=True)
+    if len(distinct) < _MIN_DATES:
         return False
-    if _CLOCK.fullmatch(key):
-        steps = np.diff(as_numbers(column))
-        # The clock may restart for each of several series.
-        return bool(np.count_nonzero(steps > 0) > 25 * np.count_nonzero(steps < 0))
-    return bool(_DATE.search(key))
+    steps = np.diff(distinct)
+    is_usual_step = np.isclose(steps, np.median(steps), rtol=0.11)  # Months differ in length.
+    return bool(min(is_usual_step.mean(), (sizes == np.median(sizes)).mean()) > _REGULAR_SHARE)
+
+
+def changes_locally(labels: EncodedLabels, rows: np.ndarray) -> bool:
+    """Return whether the labels of consecutive `rows` are closer than a steady trend explains."""
+    near = label_distances(labels, rows)
+    far = label_distances(labels, rows, lag=1 + len(rows) // 20)
+    by_chance = label_distances(labels, np.random.default_rng(0).permutation(rows))
+    exceeds_trend = far.mean() - near.mean() > _TREND_SHARE * by_chance.mean()
+    return exceeds_trend and is_below_chance(near, far, share=1)
 
 
 def find_series(
@@ -63,19 +79,24 @@ def find_series(
 ) -> Series | None:
     """Return the first column of dates along which the labels change slowly.
 
-    Rows of the same group are no evidence, because the group explains their labels.
+    Rows of the same group are no evidence, because the group explains their labels. Nor is a mere
+    trend along irregular dates, which may be an age.
     """
     for name, column in columns.items():
-        if not holds_times(name, column):
+        if not holds_dates(column) or _BIRTH.search(name_key(name)):
             continue
         times = np.nan_to_num(as_numbers(column), nan=-np.inf)  # Rows without a date train.
+        is_clock = _ROW_DATE.fullmatch(name_key(name)) or is_regular(times[np.isfinite(times)])
         for rows in _examined_rows(times, sample.rows):
+            by_time = rows[np.argsort(times[rows], kind="stable")]
+            if not (is_clock or changes_locally(sample.labels, by_time)):
+                continue
             neighbours = _Neighbours(sample, rows, times, groups)
             if neighbours.are_similar_overall(clients):
                 return Series(name, times)
             keys = _series_keys(columns, rows, clients)
             if any(map(neighbours.are_similar_within, keys)):
-                return Series(name, times if clients is None else _progress(times, clients))
+                return Series(name, times if clients is None else progress(times, clients))
     return None
 
 
@@ -141,10 +162,10 @@ class _Neighbours(NamedTuple):
         return np.asarray(np.diff(rows if self.groups is None else self.groups[rows]) != 0)
 
 
-def _progress(times: np.ndarray, clients: np.ndarray) -> np.ndarray:
-    """Return how far each row is through its client's series, because their periods may differ."""
-    progress = np.empty(len(times))
-    for rows in group_rows(clients):
+def progress(times: np.ndarray, series: np.ndarray) -> np.ndarray:
+    """Return how far each row is through its own series, because their periods may differ."""
+    fractions = np.empty(len(times))
+    for rows in group_rows(series):
         earlier = np.sort(times[rows]).searchsorted(times[rows])
-        progress[rows] = earlier * _PROGRESS_STEPS // len(rows)
-    return progress
+        fractions[rows] = earlier * _PROGRESS_STEPS // len(rows)
+    return fractions

@@ -9,11 +9,19 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedscale.data.custom.folders.split_names import names_both_splits, split_words
+from fedscale.data.custom.folders.split_names import (
+    names_both_splits,
+    plain_split_names,
+    split_words,
+)
 from fedscale.data.custom.identities import value_columns
+from fedscale.data.custom.lazy_samples import LazySamples
 from fedscale.data.custom.metadata import ReadOptions
+from fedscale.data.custom.packing import InputArrays
 from fedscale.data.custom.table import (
-    SPLIT_REVISION,
+    COLUMNS_REVISION,
+    FILE,
+    FOLDER,
     TRAINS,
     BadDataError,
     EncodedImages,
@@ -45,6 +53,7 @@ if TYPE_CHECKING:
 
 _FLAG = re.compile(r"(?:is|in)_?(train|training|test|testing|val|valid|validation|holdout)(_?set)?")
 """Matches the names of binary columns that mark a split, such as is_test."""
+_EVERYDAY_FLAG = re.compile(r"in_?(training|testing)")
 
 
 def apply_split_column(
@@ -62,7 +71,8 @@ def apply_split_column(
         name, *others = require_columns("data.split_column", wanted, available)
         if others:
             raise BadDataError(f"{setting}: only one column can mark the splits; choose one")
-        if count_folds(available[name]):
+        marks = _split_marks(name, available[name])
+        if marks is None and count_folds(available[name]):
             return _with_folds(train, name, folds), test
         if train._split_column:
             raise BadDataError(
@@ -74,7 +84,8 @@ def apply_split_column(
                 f"{setting}: the data already has a separate test set; remove the setting, or "
                 "pass all rows as one set"
             )
-        train, test = divide_rows(name, available[name], partial(_select, train, name))
+        column = available[name] if marks is None else marks
+        train, test = divide_rows(name, column, partial(_select, train, name))
         train = train.with_notes(Info(f"the splits come from column {name}"))
         test = replace(test, note="") if test else None
     if test is None:
@@ -111,11 +122,16 @@ def _select(split: RawSplit, dropped: str, is_selected: np.ndarray) -> RawSplit:
                 get=lambda number: values.get(int(rows[number])),
                 name=lambda number: values.name(int(rows[number])),
             )
+        if isinstance(values, InputArrays | LazySamples):
+            raise BadDataError(
+                f"field {dropped} cannot divide samples with several inputs or random transforms; "
+                "pass a tuple (train, test) of Subsets"
+            )
         if isinstance(values, Texts):
             return Texts.of(values[row] for row in rows.tolist())
         return None if values is None else values[rows]
 
-    fields = "items", "labels", "clients", "indices", "_related", "_other_columns"
+    fields = "items", "labels", "clients", "indices", "_related", "_sampling", "_other_columns"
     return replace(split, **{name: take(getattr(split, name)) for name in fields})
 
 
@@ -133,19 +149,28 @@ def apply_unnamed_columns(
     for setting in (options.keep_columns, options.group_by, options.text):
         named, _ = match_columns(setting, columns)
         columns = {name: column for name, column in columns.items() if name not in named}
+    if not isinstance(train.items, Frame):
+        columns = {name: column for name, column in columns.items() if name not in (FOLDER, FILE)}
     marks = {name: _split_marks(name, column) for name, column in columns.items()}
     of_splits = [name for name in columns if marks[name] is not None]
+    unclear = [name for name in of_splits if not _plainly_splits(name, marks[name], columns[name])]
+    of_splits = [name for name in of_splits if name not in unclear]
     of_folds = [name for name, column in columns.items() if numbers_folds(name, column)]
     unused = [*of_splits, *of_folds]
-    if not unused or train.built_in:
-        return train, test
-
     has_folds = train._fold_numbers is not None
+    if train.built_in or train._has_item_fields:
+        return train, test
+    if unclear and not of_splits and test is None and not has_folds:
+        name = unclear[0]
+        raise BadDataError(
+            f"column {name} may or may not mark the test rows; set data.split_column={name} if it "
+            f"does, data.keep_columns={name} if it is a feature, or data.exclude_columns={name}"
+        )
     if of_splits and test is None and not has_folds:
         name = _only_column(of_splits, "splits")
         train, test = divide_rows(name, marks[name], partial(_select, train, name))
         note = f"the splits come from column {name}; data.exclude_columns={name} ignores it"
-        train = replace(train.with_notes(Info(note)), revision=SPLIT_REVISION)
+        train = replace(train.with_notes(Info(note)), revision=COLUMNS_REVISION)
         test = replace(test, note="") if test else None
     if of_folds and not has_folds and (options.folds or test is None):
         name = _only_column(of_folds, "folds")
@@ -156,8 +181,8 @@ def apply_unnamed_columns(
                 f"data.folds={count} to use them, or name the column in data.exclude_columns "
                 "(or in data.keep_columns if it is a feature)"
             )
-        train = replace(_with_folds(train, name, count), revision=SPLIT_REVISION)
-    if isinstance(train.items, Frame):
+        train = replace(_with_folds(train, name, count), revision=COLUMNS_REVISION)
+    if unused and isinstance(train.items, Frame):
         inputs = [name for name in unused if name in train.items.columns.column_names]
         reasons = dict.fromkeys(inputs, "marks splits")
         train = replace(train, items=train.items.leaving_out(reasons))
@@ -184,10 +209,21 @@ def _split_marks(name: str, column: pa.ChunkedArray) -> pa.ChunkedArray | None:
         sides = ("train", "test") if flag[1] in TRAINS else ("test", "train")
         return pc.if_else(column.cast(pa.bool_()), *sides) if is_binary else None
     names = _split_names_in(name, column)
-    if not names:
+    if not names_both_splits("\n".join(plain_split_names(names))):  # as for "Fitness test"
         return None
     words = pa.array([split_words(value)[0].split for value in names], column.type)
     return pc.coalesce(words.take(pc.index_in(column, pa.array(names, column.type))), column)
+
+
+def _plainly_splits(name: str, marks: pa.ChunkedArray, column: pa.ChunkedArray) -> bool:
+    """Return whether a column has nothing but splits, of which training is the largest."""
+    counts = {row["values"]: row["counts"] for row in marks.drop_null().value_counts().to_pylist()}
+    if max(counts.values()) > sum(counts.get(word, 0) for word in TRAINS):
+        return False
+    if _FLAG.fullmatch(name_key(name)):
+        return not _EVERYDAY_FLAG.fullmatch(name_key(name))
+    values = without_dictionary(column).unique().drop_null().to_pylist()
+    return len(plain_split_names(values)) == len(values)
 
 
 def _split_names_in(name: str, column: pa.ChunkedArray) -> list[str]:

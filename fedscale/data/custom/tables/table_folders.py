@@ -42,6 +42,7 @@ from fedscale.data.custom.table import (
 from fedscale.data.custom.tables import columns, delimited, parsing, table_files
 from fedscale.data.custom.tables.chosen_columns import NO_EXCLUSION, Exclusion, without_columns
 from fedscale.data.custom.tables.guess_tables import guess_tables, without_clients
+from fedscale.data.custom.tables.parsing import concatenate
 from fedscale.data.custom.validation_set import SplitNames
 
 if TYPE_CHECKING:
@@ -503,7 +504,7 @@ def _concatenate(shards: Sequence[_Shard]) -> pa.Table:
                 f"{join_first(sorted(different))}; use the same columns in every file"
             )
     try:
-        return pa.concat_tables([shard.rows for shard in shards], promote_options="permissive")
+        return concatenate([shard.rows for shard in shards])
     except pa.ArrowException as error:
         raise BadDataError(
             f"column types differ between the files of the dataset folder ({str(error)[:120]}); "

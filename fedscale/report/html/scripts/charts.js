@@ -12,8 +12,8 @@ function naming(sweep, all, without) {
   const keysOf = new Map([...peers].map(([name, own]) => [name, [...new Set([...conditions(own), ...varying(own, [...sweep.keys, ...partKeys(own.find((result) => result.isPart) ?? {})])])]]));
   return ({ run }) => {
     const keys = keysOf.get(run.reference ? run.name : "");
-    const isTrial = run.trial != null && sweep.scattered;
-    return [run.name, ...(isTrial ? [`trial ${run.trial}`] : []), ...pairs(run, isTrial ? keys.filter((key) => !sweep.keys.includes(key)) : keys)].join(" ");
+    const isTrial = trialOf(run) && sweep.scattered;
+    return [run.name, ...(isTrial ? [trialOf(run)] : []), ...pairs(run, isTrial ? keys.filter((key) => !sweep.keys.includes(key)) : keys)].join(" ");
   };
 }
 const groupOf = ({ run }, label) => !state.group ? label : state.group === "method" || run.reference ? run.name : `${state.group}=${text(valueOf(run, state.group))}`;
@@ -32,7 +32,7 @@ const bestOf = (items, count, resultOf = (item) => item) => new Set(items.filter
 const symbolOf = ({ lost }) => lost ? "circle-open" : "circle";
 
 function hover(result, ...values) {
-  const { run } = result, name = run.trial == null ? run.name : `${run.name}, trial ${run.trial}`;
+  const { run } = result, name = trialOf(run) ? `${run.name}, ${trialOf(run)}` : run.name;
   const split = Object.keys(run.sweep.titles_by_split).length > 1 ? [`${run.split} data`] : [];
   return [name, ...split, ...pairs(run, [...run.sweep.keys, ...partKeys(result)]), ...(result.lost ? [`not completed: ${result.lost}`] : []), ...values].map((line) => literal(line)).join("<br>");
 }
@@ -162,7 +162,7 @@ function overSites(sweep, all) {
     return { label: named(result), result, points };
   });
   const mean = own.some((result) => result.seeds > 1) ? "; mean over seeds" : "";
-  return chart(`${finalWord(sweep)} local ${titleOf(sweep, score)} of each client${mean}${part}`, lineTraces(lines, MAX_SERIES, { mode: "markers" }), { xaxis: axis(`local ${titleOf(sweep, score)}`), ...namedRows(sites) }, lostNote(sweep));
+  return chart(`${finalWord(sweep)} local ${titleOf(sweep, score)} of each client${mean}${part}${state.measure === score ? "" : "; it does not follow the chosen metric"}`, lineTraces(lines, MAX_SERIES, { mode: "markers" }), { xaxis: axis(`local ${titleOf(sweep, score)}`), ...namedRows(sites) }, lostNote(sweep));
 }
 
 function network(sweep) {

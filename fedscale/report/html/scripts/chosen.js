@@ -10,7 +10,7 @@ function runLabels(runs) {
   const keys = swept.filter((key) => runs.length === 1 || differs(runs, key));
   const hasSweeps = distinct(runs, (run) => run.sweep).length > 1;
   return new Map(runs.map((run) => {
-    const parts = [run.name, run.trial != null && `trial ${run.trial}`, ...pairs(run, run.sweep.folds ? [...keys, "data.fold"] : keys), `seed ${run.seed}`];
+    const parts = [run.name, trialOf(run), ...pairs(run, run.sweep.folds ? [...keys, "data.fold"] : keys), `seed ${run.seed}`];
     return [run, (hasSweeps ? `${run.sweep.name}: ` : "") + parts.filter(Boolean).join(", ")];
   }));
 }
@@ -75,7 +75,17 @@ function settings(runs, labels) {
 
 function command(run, label) {
   if (!run.command) return [html("p", {}, `${label} (${run.id}) has no command, because its data or code was passed in Python or not recorded. Repeat the program that trained it.`)];
-  return [html("p", {}, `To repeat ${label}, in the folder from which it was started:`), html("pre", {}, run.command)];
+  const text = html("pre", { tabindex: 0 }, run.command);
+  const copy = async ({ currentTarget: pressed }) => {
+    getSelection().selectAllChildren(text);
+    try {
+      await navigator.clipboard.writeText(run.command);
+      pressed.textContent = "copied";
+    } catch {  // A page from another machine's HTTP server has no clipboard.
+      pressed.textContent = "selected; press Ctrl-C";
+    }
+  };
+  return [html("p", {}, `To repeat ${label}, in the folder from which it was started: `, button("copy", `copy ${addressOf(run)}`, copy)), text];
 }
 
 function chosenPanel() {

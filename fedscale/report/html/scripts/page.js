@@ -19,7 +19,7 @@ function showSearches() {
   }
 }
 
-function draw() {
+function draw(isNewStep = true) {
   const focused = document.activeElement?.dataset.focus;
   resetColours();
   refill("sweeps", sweepControls());
@@ -34,13 +34,13 @@ function draw() {
   refill("chosen", chosenPanel());
   drawPending();
   showSearches();
-  writeAddress();
+  writeAddress(isNewStep);
   if (focused) document.querySelector(`[data-focus="${CSS.escape(focused)}"]`)?.focus({ preventScroll: true });
 }
 
 function drawAddress() {
   readAddress();
-  draw();
+  draw(false);
 }
 
 document.getElementById("made").textContent = DATA.made;

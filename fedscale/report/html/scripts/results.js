@@ -6,6 +6,7 @@ for (const sweep of DATA.sweeps) {
   const { runs, rows, lost } = sweep;
   for (const run of runs) run.sweep = sweep;
   for (const row of [...rows, ...lost.entries]) row.runs = row.runs.map((position) => runs[position]);
+  for (const row of rows) if (row.runs.some((run) => run.has_won)) row.rank = -1;  // Its curve is always shown.
   // The runs have the order of the table, and those without a score come last.
   sweep.runs = [...new Set([...rows.flatMap((row) => row.runs), ...runs])];
 }
@@ -21,6 +22,8 @@ const finalWord = (sweep) => (sweep.stops_early ? "Best-round" : "Final");
 
 const FACTS = { method: (run) => run.name, seed: (run) => run.seed, status: (run) => run.status };
 const valueOf = (run, key) => Object.hasOwn(FACTS, key) ? FACTS[key](run) : run.own[key] ?? run.sweep.common[key] ?? null;
+// The runs of a tuned sweep's trials have a role, which tells a trial from its further seeds in a race.
+const trialOf = (run) => run.role ?? (run.trial == null ? null : `trial ${run.trial}`);
 const pairs = (run, keys) => keys.filter((key) => valueOf(run, key) != null).map((key) => `${key}=${text(valueOf(run, key))}`);
 const hasExploded = ({ losses: { loss } }) => loss[0] > 0 && loss.some((value) => value > EXPLOSION * loss[0]);
 

@@ -2,6 +2,7 @@
 
 const MAX_ROWS = 200;
 const statusOf = (run) => run.status === "completed" && hasExploded(run) ? "completed, but its loss exploded" : run.status;
+const secondsText = (seconds) => seconds == null ? "–" : seconds < 10 ? String(+seconds.toPrecision(2)) : seconds.toFixed(0);
 
 // Return the columns as {key, heading, value, cell}. The key of the metric outlasts a change of metric.
 function runColumns(runs) {
@@ -16,14 +17,14 @@ function runColumns(runs) {
   const keys = [...new Set(openSweeps().flatMap(({ keys, folds }) => folds ? [...keys, "data.fold"] : keys))];
   return [
     state.beside && column("sweep", (run) => run.sweep.name),
-    column("run", (run) => run.id),
-    runs.some((run) => run.trial != null) && column("trial", (run) => run.trial),
     column("method", FACTS.method),
+    ...scores,  // They come early, so that a phone shows them.
+    runs.some(trialOf) && column("trial", (run) => run.trial, (run) => run.role ?? text(run.trial)),
+    ...keys.map((key) => column(key, (run) => valueOf(run, key))),
     column("seed", FACTS.seed),
     column("status", statusOf),
-    ...keys.map((key) => column(key, (run) => valueOf(run, key))),
-    ...scores,
-    column("seconds", (run) => run.seconds, (run) => run.seconds?.toFixed(0) ?? "–"),
+    column("seconds", (run) => run.seconds, (run) => secondsText(run.seconds)),
+    column("run", (run) => run.id),
   ].filter(Boolean);
 }
 
@@ -45,14 +46,15 @@ function sortingHeading({ key, heading }) {
   return html("th", { "aria-sort": direction }, button(heading, `sort ${key}`, sort));
 }
 
-function tick(run) {
+function tick(run, list = "") {
   const onchange = (event) => {
     const others = state.chosen.filter((each) => each !== run);
     event.target.focus({ preventScroll: true });
     update({ chosen: event.target.checked ? [...others, run] : others });
+    document.getElementById("chosen").scrollTop = 0;
     document.activeElement.scrollIntoView({ block: "nearest" });  // The curves must not cover the row.
   };
-  return html("input", { type: "checkbox", "aria-label": `compare ${run.id}`, "data-focus": addressOf(run), checked: state.chosen.includes(run), onchange });
+  return html("input", { type: "checkbox", "aria-label": `compare ${run.id}`, "data-focus": list + addressOf(run), checked: state.chosen.includes(run), onchange });
 }
 
 function runList() {
@@ -69,5 +71,9 @@ function runList() {
 function failed() {
   const runs = visibleRuns().filter((run) => run.status !== "completed");
   if (!runs.length) return [];
-  return [html("h2", {}, "Not completed"), html("div", { class: "wide" }, html("table", {}, ...runs.slice(0, MAX_ROWS).map((run) => html("tr", {}, html("td", {}, run.id), html("td", {}, run.status), html("td", { class: "long" }, run.reason || "")))))];
+  const nameOf = (run) => [run.name, trialOf(run), ...pairs(run, run.sweep.keys), `seed ${run.seed}`].filter(Boolean).join(", ");
+  const head = [html("th", { "aria-label": "chosen" }), ...["status", "run", "reason"].map((heading) => html("th", { scope: "col" }, heading))];
+  const rows = runs.slice(0, MAX_ROWS).map((run) => [html("td", {}, tick(run, "failed ")), html("td", {}, run.status), html("td", { class: "long" }, nameOf(run), html("div", { class: "soft" }, run.id)), html("td", { class: "long" }, run.reason || "")]);
+  const more = runs.length > rows.length ? [html("p", { class: "soft" }, `The list of runs has ${runs.length - rows.length} more.`)] : [];
+  return [html("h2", {}, "Not completed"), html("div", { class: "wide" }, tableOf(head, rows)), ...more];
 }

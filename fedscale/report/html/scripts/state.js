@@ -17,8 +17,8 @@ const openKeys = () => [...new Set(openSweeps().flatMap((sweep) => sweep.keys))]
 const initialOptions = ({ measures, keys, axis }) => ({ measure: measures[0], x: keys.includes(axis) ? axis : "", over: "round", scale: "auto", group: "", sort: "" });
 
 function choose(sweep, beside) {
-  if (sweep !== state.sweep) Object.assign(state, initialOptions(sweep));
-  Object.assign(state, { sweep, beside, group: "", filters: new Map(), showsAll: false });
+  if (sweep !== state.sweep) Object.assign(state, initialOptions(sweep), { filters: new Map(), showsAll: false });
+  Object.assign(state, { sweep, beside });
   state.chosen = (state.chosen ?? []).filter((run) => openSweeps().includes(run.sweep));
   dropInvalidOptions();
 }
@@ -41,6 +41,7 @@ function readAddress() {
   const sweep = sweepNamed(address.get("sweep")) ?? DATA.sweeps[0];
   const beside = sweepNamed(address.get("compare"));
   choose(sweep, beside === sweep ? null : beside);
+  state.filters.clear();
   const initial = initialOptions(sweep);
   for (const [name, field] of Object.entries(OPTIONS)) state[field] = address.get(name) ?? initial[field];
   for (const [name, value] of address) {
@@ -52,7 +53,8 @@ function readAddress() {
   dropInvalidOptions();
 }
 
-function writeAddress() {
+// A change by the user becomes a step of the history, so that Back undoes it.
+function writeAddress(isNewStep) {
   const address = new URLSearchParams({ sweep: state.sweep.name });
   if (state.beside) address.set("compare", state.beside.name);
   const initial = initialOptions(state.sweep);
@@ -62,5 +64,5 @@ function writeAddress() {
   for (const [key, value] of state.filters) address.set(FILTER + key, value);
   for (const run of state.chosen) address.append("run", addressOf(run));
   if (state.showsAll) address.set("all", "");
-  history.replaceState(null, "", `#${address}`);
+  if (location.hash !== `#${address}`) history[isNewStep ? "pushState" : "replaceState"](null, "", `#${address}`);
 }
