@@ -2,6 +2,7 @@
 
 import signal
 import sys
+from functools import cache
 
 import pandas as pd
 import pytest
@@ -17,14 +18,17 @@ from fedscale.engine.problems import load_problem
 from fedscale.store.parquet import reading
 from tests.algorithms.examples import Noisy, network
 from tests.support import tabular
-from tests.support.tiny_run import config, finish, orchestrator, same, untimed
+from tests.support.tiny_run import ONE_DOMAIN, config, finish, same, untimed
 
 SAMPLED = {"workers": 2, "regime.clients_per_round": 5}
+FEW_IMAGES = {**ONE_DOMAIN, "data.clients": 4, "data.train_size": 20}
 RUNS = {
-    "dfrost": lambda: config(rounds=4, eval_every=2, workers=2),
+    "dfrost": lambda: config(rounds=4, eval_every=2, workers=2, **FEW_IMAGES),
     "scaffold": lambda: tabular.config("scaffold", **SAMPLED),
     "averaged": lambda: tabular.config("dpsgd", workers=2, **{"weight_averaging.name": "swa"}),
     "algorithm": lambda: tabular.config(algorithm=Noisy(), backbone=network, **SAMPLED),
+    "fedbuff": lambda: tabular.config("fedbuff", workers=2),
+    "adpsgd": lambda: tabular.config("adpsgd", workers=2),
 }
 
 
@@ -41,6 +45,12 @@ def start(pool, run, root=""):
 
     problem = load_problem(run)
     return RoundOrchestrator(run, ray.put(problem), problem.dataset, pool, Sink(str(root), "tiny"))
+
+
+@cache
+def undisturbed(method):
+    """Return a finished run whose two workers are in this process."""
+    return finish(tabular.start(RUNS[method]()))
 
 
 def kill_before(monkeypatch, pool, stage):
@@ -69,16 +79,17 @@ def kill_before(monkeypatch, pool, stage):
         ("scaffold", 1, "inventory"),
         ("algorithm", 1, "update_server"),
         ("averaged", 1, "update_averages"),
+        ("fedbuff", 1, "apply_updates"),
+        ("adpsgd", 1, "mix_peers"),
     ],
 )
 def test_killed_worker_changes_nothing(pool, method, commits, stage, tmp_path, monkeypatch):
-    expected = finish(start(pool, RUNS[method]()))
-    payload = expected.payload()
+    expected = undisturbed(method)
     run = start(pool, expected.config, tmp_path)
     for _ in range(commits):
         run.advance()
     killed = kill_before(monkeypatch, pool, stage)
-    assert same(finish(run).payload(), payload)
+    assert same(finish(run).payload(), expected.payload())
     assert killed and killed[0] not in pool.workers
     for table in ("rounds", "clients"):
         frames = (untimed(pd.DataFrame(each.tables[table])) for each in (run, expected))
@@ -94,7 +105,7 @@ def test_rounds_are_replayed_if_all_workers_die_without_a_checkpoint(pool):
     run.advance()
     for worker in pool.workers:
         ray.kill(worker)
-    assert same(finish(run).payload(), finish(tabular.start(run.config)).payload())
+    assert same(finish(run).payload(), undisturbed("scaffold").payload())
 
 
 @pytest.mark.slow
@@ -105,13 +116,13 @@ def test_switch_to_the_dense_layout_with_rounds_in_flight(pool, tmp_path):
 
     run = finish(start(pool, tabular.config("scaffold", merge=Late(), **SAMPLED), tmp_path))
     assert "reads neighbourhood.received" in run.past["dense"]
-    tabular.assert_close(run.payload(), finish(tabular.start(RUNS["scaffold"]())).payload(), 2e-5)
+    tabular.assert_close(run.payload(), undisturbed("scaffold").payload(), 2e-5)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("replaced", [[], [0]], ids=["during a round", "during replacement"])
 def test_repeated_losses_fail_the_run_with_the_cause(monkeypatch, tmp_path, replaced):
-    run = orchestrator(config(), str(tmp_path))
+    run = tabular.start(tabular.config("dpsgd"), tmp_path)
 
     def lost(answer):
         error = WorkerLostError("ActorDiedError: it died")
