@@ -25,11 +25,18 @@ from fedscale.core.machine import cpu_count, total_memory
 from fedscale.store.io.files import StoreError
 from tests.support import fork_server
 from tests.support.inline_tune import inline_tune
+from tests.support.small_sweeps import interrupt_at
 from tests.support.tiny_run import untimed
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 ROUNDS = 16
+SMALL = {
+    "data.name": "synthetic",
+    "data.synthetic_samples": 200,
+    "data.clients": 4,
+    "backbone.name": "linear",
+}
 TRIAL_TITLES = ("ray::ResourceTrainable", "ray::Trial")
 """The title of a trial's process during a round and between two rounds."""
 SCRIPT = f"""
@@ -77,11 +84,11 @@ fs.Sweep(
     rounds={ROUNDS},
     eval_every=1,
     cpus_per_worker={cpu_count()},  # one run at a time
-    overrides={{"data.clients": 4, "data.train_size": 40, "data.test_size": 10}},
+    overrides={SMALL},
     report=lambda results, name: [],
 ).main()
 """
-SIGINTS_DURING_A_SNAPSHOT = """
+SIGINT_DURING_A_SNAPSHOT = """
 import os
 import signal
 import time
@@ -95,17 +102,18 @@ upload = storage._upload_to_fs_path
 
 
 def interrupted_upload(**arguments):
-    for _ in range(2):
-        os.kill(os.getpid(), signal.SIGINT)
-        time.sleep(0.2)
-    for _ in range(200):
-        upload(**arguments)
-        time.sleep(0.01)
+    if os.path.exists("stopping"):
+        os.remove("stopping")
+        os.killpg(0, signal.SIGINT)
+        for _ in range(200):
+            upload(**arguments)
+            time.sleep(0.01)
+    upload(**arguments)
 
 
 storage._upload_to_fs_path = interrupted_upload
 """
-"""Makes Ray Tune's copy of its snapshot slow, and sends two SIGINTs during it."""
+"""Once a marker exists, makes Ray Tune's next copy of its snapshot slow, and sends SIGINT in it."""
 
 
 class FakeMemory:
@@ -166,7 +174,7 @@ class SweepProcess:
         assert (self.process.returncode, stderr) == (status, ""), stdout + stderr
         return stdout
 
-    def run_inline(self, *flags):
+    def run_inline(self, *flags, status=0):
         """Run the script to its end in this process, for steps that test no signal or crash."""
         self.set_marker(None)
         with inline_tune(table=False), pytest.MonkeyPatch.context() as patch:
@@ -174,7 +182,7 @@ class SweepProcess:
             patch.setattr(sys, "argv", ["study.py", "--address", "local", *flags])
             with redirect_stdout(io.StringIO()) as stdout, pytest.raises(SystemExit) as ended:
                 runpy.run_path("study.py", run_name="__main__")
-        assert not ended.value.code, stdout.getvalue()
+        assert (ended.value.code or 0) == status, stdout.getvalue()
         return stdout.getvalue()
 
     def saved_rounds(self):
@@ -254,12 +262,11 @@ def own_workers(monkeypatch):
 
 @pytest.mark.usefixtures("own_workers")
 def test_sigint_and_sigterm_stop_gracefully_and_the_sweep_resumes(sweep, undisturbed):
-    """Ctrl-C and batch systems signal the whole process group; `kill` signals only the driver."""
-    signals = [(os.killpg, signal.SIGINT), (os.kill, signal.SIGTERM), (os.killpg, signal.SIGTERM)]
-    for send, number in signals:
+    """Ctrl-C and batch systems signal the whole group. test_slurm.py signals only the driver."""
+    for number in (signal.SIGINT, signal.SIGTERM):
         sweep.start()
         sweep.wait_for_more_rounds()
-        send(sweep.process.pid, number)
+        os.killpg(sweep.process.pid, number)
         stdout = sweep.finish(130)
         assert "stopping gracefully" in stdout
         assert re.search(r"stopped; [01] of 2 runs are complete", stdout)
@@ -272,27 +279,24 @@ def test_sigint_and_sigterm_stop_gracefully_and_the_sweep_resumes(sweep, undistu
 
 
 @pytest.mark.usefixtures("own_workers")
-def test_second_sigint_stops_immediately_and_leaves_no_processes(sweep):
-    sweep.start()
+def test_second_sigint_stops_immediately_and_leaves_no_processes_or_files(sweep, tmp_path_factory):
+    """It arrives during the snapshot with which Ray Tune begins its graceful stop."""
+    temporary = tmp_path_factory.mktemp("temporary")
+    (sweep.folder / "study.py").write_text(SIGINT_DURING_A_SNAPSHOT + SCRIPT)
+    sweep.start(launcher=["env", f"TMPDIR={temporary}"])
     sweep.wait_for_more_rounds()
     descendants = sweep.descendants()
-    os.killpg(sweep.process.pid, signal.SIGINT)
-    assert any("stopping gracefully" in line for line in sweep.process.stdout)
+    (sweep.folder / "stopping").touch()
     os.killpg(sweep.process.pid, signal.SIGINT)
     stdout = sweep.finish(130)
-    assert "stopping gracefully" not in stdout and re.search(r"resume with: \S*python ", stdout)
+    assert not (sweep.folder / "stopping").exists()
+    assert stdout.count("stopping gracefully") == 1 and re.search(
+        r"resume with: \S*python ", stdout
+    )
     rounds = fedscale.load(sweep.results)
     assert len(rounds) and not rounds.duplicated(["run_id", "round"]).any()
     survivors = psutil.wait_procs(descendants, timeout=10)[1]
     assert all(process.status() == psutil.STATUS_ZOMBIE for process in survivors)
-
-
-def test_second_sigint_during_a_snapshot_leaves_no_temporary_files(sweep, tmp_path_factory):
-    temporary = tmp_path_factory.mktemp("temporary")
-    (sweep.folder / "study.py").write_text(SIGINTS_DURING_A_SNAPSHOT + SCRIPT)
-    sweep.start(launcher=["env", f"TMPDIR={temporary}"])
-    stdout = sweep.finish(130)
-    assert "stopping gracefully" in stdout and re.search(r"resume with: \S*python ", stdout)
     assert list(temporary.glob("fedscale-*")) == []
 
 
@@ -304,26 +308,28 @@ def test_sigint_before_the_first_run_stops_the_sweep(sweep):
     assert "0 of 2 runs are complete" in stdout and re.search(r"resume with: \S*python ", stdout)
 
 
-def test_search_resumes_identically_after_repeated_driver_kills(sweep, tmp_path):
+def test_search_resumes_identically_after_an_interruption_and_a_driver_kill(sweep, tmp_path):
+    """The third trial waits for the two random ones. A fourth would depend on the timing."""
     flags = ["rounds=4", "data.validation=0.25", "--workers", "0"]
     flags += ["--search", "optuna", "--num-samples"]
     reference = SweepProcess(tmp_path / "reference")
-    reference.run_inline(*flags, "4")
-    for rounds in (2, 7):
-        sweep.start(*flags, "4")
-        sweep.wait_for_more_rounds(rounds)
-        sweep.process.kill()
-        sweep.process.communicate()
-    sweep.run_inline(*flags, "4")
+    reference.run_inline(*flags, "3")
+    with interrupt_at(seed=0, last_round=3):
+        sweep.run_inline(*flags, "3", status=130)
+    sweep.start(*flags, "3")
+    sweep.wait_for_more_rounds(9 - sweep.saved_rounds())  # the first of the third trial
+    sweep.process.kill()
+    sweep.process.communicate()
+    sweep.run_inline(*flags, "3")
     sweep.assert_results_equal(reference)
     expected, events = (
         json.loads((each.results / "_search.json").read_text())[-1]["events"]
         for each in (reference, sweep)
     )
     assert sorted(events) == sorted(expected)
-    assert len({(kind, number) for kind, number, _ in events}) == len(events) == 8
-    assert fedscale.load(sweep.results, "runs")["status"].tolist() == ["completed"] * 4
-    assert "run 1/1" in sweep.run_inline(*flags, "5")
+    assert len({(kind, number) for kind, number, _ in events}) == len(events) == 6
+    assert fedscale.load(sweep.results, "runs")["status"].tolist() == ["completed"] * 3
+    assert "run 1/1" in sweep.run_inline(*flags, "4")
 
 
 def test_run_whose_workers_always_die_fails_without_stopping_the_sweep(sweep, undisturbed):
