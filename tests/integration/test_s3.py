@@ -21,15 +21,18 @@ import pandas as pd
 import pytest
 
 from fedscale import load, preset, run
+from fedscale.cli.main import cli
 from fedscale.store.checkpoints import checkpoint
 from fedscale.store.io import files, lock
 from fedscale.store.io.files import StoreError
 from fedscale.store.parquet import packs, reading, schemas, store
-from tests.support import records
+from fedscale.sweep.options import run_command
+from tests.support import records, small_sweeps, tabular
 from tests.support.edited_project import SMALL, fedscale, write_method
-from tests.support.tiny_run import ONE_DOMAIN, config, finish, orchestrator, same, untimed, words
+from tests.support.inline_tune import without_table
+from tests.support.tiny_run import finish, same, untimed
 
-SCRIPT = str(Path(__file__).parents[2] / "sweeps" / "dfrost_eps.py")
+SWEEP = f"sweep fedavg,fedprox {small_sweeps.SMALL} rounds=1 --seeds 0 --name main --address local"
 BUCKET = "bucket"
 
 
@@ -184,17 +187,17 @@ def test_killed_run_resumes_in_another_process(root):
     code = f"""
 import os, signal, sys
 sys.path.insert(0, {str(Path(__file__).parents[2])!r})
-from tests.support.tiny_run import config, orchestrator
-run = orchestrator(config(rounds=4, eval_every=2), {root!r})
+from tests.support import tabular
+run = tabular.start(tabular.config("dpsgd"), {root!r})
 run.advance()
 run._advance = lambda: os.kill(os.getpid(), signal.SIGKILL)
 run.advance()
 """
     killed = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
     assert killed.returncode == -signal.SIGKILL, killed.stderr
-    c = config(rounds=4, eval_every=2)
-    uninterrupted = finish(orchestrator(c))
-    second = orchestrator(c, root, resume=True)
+    c = tabular.config("dpsgd")
+    uninterrupted = finish(tabular.start(c))
+    second = tabular.start(c, root, resume=True)
     assert second.committed == 2
     assert same(finish(second).payload(), uninterrupted.payload())
     assert reading.completed_run_ids(root, "tiny") == {c.run_id}
@@ -280,75 +283,77 @@ def test_writer_stops_when_a_competing_lease_persists(root, monkeypatch):
     assert names(root) == ["s/_writer-other"]
 
 
+@pytest.fixture
+def sweep(monkeypatch, capfd):
+    """Return a function that runs a sweep in this process, with only the given AWS variables."""
+
+    def run_sweep(results, environment):
+        for name in [name for name in os.environ if name.startswith("AWS_")]:
+            monkeypatch.delenv(name)
+        for name, value in ({"AWS_EC2_METADATA_DISABLED": "true"} | environment).items():
+            monkeypatch.setenv(name, value)
+        arguments = [*SWEEP.split(), "--results", results]
+        status = run_command(cli, arguments)
+        return subprocess.CompletedProcess(arguments, status, *capfd.readouterr())
+
+    return run_sweep
+
+
+def assert_refused(done, says, start="error: results=s3://"):
+    assert done.returncode == 2 and done.stdout == "", done.stdout
+    assert done.stderr.count("\n") == 1 and done.stderr.startswith(start)
+    assert re.search(says, done.stderr), done.stderr
+
+
 @pytest.mark.slow
-def test_concurrent_sweep_is_rejected_without_changes(root, server):
-    records.write(root, "dfrost_eps", records.config(), status="running", upto=2)
-    with lock.hold_lock(files.join(root, "dfrost_eps"), lease_lost):
+def test_concurrent_sweep_is_rejected_without_changes(root, server, sweep):
+    records.write(root, "main", records.config(), status="running", upto=2)
+    with lock.hold_lock(files.join(root, "main"), lease_lost):
         before = names(root)
-        assert_refused(root, server[1], "another sweep is writing to", start="error: ")
+        assert_refused(sweep(root, server[1]), "another sweep is writing to", start="error: ")
         assert names(root) == before
-
-
-def sweep(results, environment, timeout=280):
-    clean = {k: v for k, v in os.environ.items() if not k.startswith("AWS_")}
-    return subprocess.run(
-        [
-            *(sys.executable, SCRIPT, "--results", results, "--address", "local"),
-            *("--workers", "1", "--seeds", "0", *words(rounds=1, eval_every=1, **ONE_DOMAIN)),
-        ],
-        capture_output=True,
-        text=True,
-        timeout=timeout,
-        env=clean | {"AWS_EC2_METADATA_DISABLED": "true"} | environment,
-    )
 
 
 @pytest.mark.usefixtures("one_cpu")
 @pytest.mark.slow
-def test_sweep_writes_its_report_to_the_bucket(root, server, monkeypatch):
+def test_sweep_writes_its_report_to_the_bucket(server, sweep):
+    """Ray's processes get the credentials only through the URI."""
     port, environment = server
     key, secret = environment["AWS_ACCESS_KEY_ID"], environment["AWS_SECRET_ACCESS_KEY"]
     results = place(port, path="swept results", user=f"{key}:{quote(secret, safe='')}@")
     done = sweep(results, {})
     assert done.returncode == 0 and done.stderr == "", done.stderr
-    assert "run 4/4" in done.stdout and "accuracy %" in done.stdout
+    assert "run 2/2" in done.stdout and "accuracy %" in done.stdout
     printed = re.findall(r"^results: +(s3://.*?) *(?:\(|$)", done.stdout, re.MULTILINE)
     assert secret not in done.stdout and key not in done.stdout
-    assert f"s3://{BUCKET}/swept results/figures/dfrost_eps* (csv, tex, png, svg)" in done.stdout
+    assert f"s3://{BUCKET}/swept results/figures/main* (csv, tex, png, svg)" in done.stdout
     for extension in ("csv", "tex", "png", "svg"):
-        assert len(files.read_bytes(results, f"figures/dfrost_eps.{extension}")) > 100
+        assert len(files.read_bytes(results, f"figures/main.{extension}")) > 100
+    with without_table():
+        again = sweep(results, environment)
+    assert again.returncode == 0 and "2 of 2 runs are complete in s3://" in again.stdout
     runs = reading.load(printed[0], "runs")
-    assert len(runs) == 4 and (runs["status"] == "completed").all()
-    again = sweep(results, {})
-    assert again.returncode == 0 and "4 of 4 runs are complete in s3://" in again.stdout
-
-
-def assert_refused(results, environment, says, start="error: results=s3://"):
-    done = sweep(results, environment, timeout=120)
-    assert done.returncode == 2 and done.stdout == "", done.stdout
-    assert done.stderr.count("\n") == 1 and done.stderr.startswith(start)
-    assert re.search(says, done.stderr), done.stderr
-    return done.stderr
+    assert runs["status"].tolist() == ["completed"] * 2
 
 
 @pytest.mark.slow
-def test_missing_bucket_is_reported(server):
-    assert_refused(
-        place(server[0], bucket="none"), server[1], "NO_SUCH_BUCKET.* in bucket 'none'|none"
-    )
+def test_missing_bucket_is_reported(server, sweep):
+    done = sweep(place(server[0], bucket="none"), server[1])
+    assert_refused(done, "NO_SUCH_BUCKET.* in bucket 'none'|none")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("change", ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"])
-def test_wrong_credentials_are_reported(server, change):
-    wrong = {**server[1], change: "x" * 20}
-    assert_refused(place(server[0]), wrong, "INVALID_ACCESS_KEY_ID|SIGNATURE|ACCESS_DENIED")
+def test_wrong_credentials_are_reported(server, sweep, change):
+    done = sweep(place(server[0]), {**server[1], change: "x" * 20})
+    assert_refused(done, "INVALID_ACCESS_KEY_ID|SIGNATURE|ACCESS_DENIED")
 
 
 @pytest.mark.slow
-def test_a_key_in_the_uri_is_not_printed(server):
-    shown = assert_refused(place(server[0], user="HIDDENKEY:HIDDENSECRET@"), {}, "s3://bucket/")
-    assert "HIDDEN" not in shown
+def test_a_key_in_the_uri_is_not_printed(server, sweep):
+    done = sweep(place(server[0], user="HIDDENKEY:HIDDENSECRET@"), {})
+    assert_refused(done, "s3://bucket/")
+    assert "HIDDEN" not in done.stderr
 
 
 def test_unreachable_server_is_reported(monkeypatch):
@@ -362,16 +367,18 @@ def test_unreachable_server_is_reported(monkeypatch):
 
 @pytest.mark.slow
 def test_sweep_fails_early_if_the_server_is_unreachable():
-    assert_refused(
-        place(free_port()), {"AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": "b"}, "connect"
-    )
+    """A process of its own also shows what the S3 client prints when it starts and ends."""
+    results = place(free_port(), user="a:b@")
+    command = [sys.executable, "-m", "fedscale.cli", *SWEEP.split(), "--results", results]
+    assert_refused(subprocess.run(command, capture_output=True, text=True, timeout=120), "connect")
 
 
 @pytest.mark.slow
-def test_unresponsive_server_times_out():
+def test_unresponsive_server_times_out(sweep, monkeypatch):
+    monkeypatch.setattr(files, "ATTEMPTS", 1)
     with silent_port() as port:
         keys = {"AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": "b"}
-        assert_refused(place(port), keys, "Timeout")
+        assert_refused(sweep(place(port), keys), "Timeout")
 
 
 def test_unreachable_checkpoint_is_not_treated_as_missing(root, monkeypatch):

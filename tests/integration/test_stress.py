@@ -18,11 +18,12 @@ import pytest
 
 from fedscale.store.io.files import StoreError
 from fedscale.store.parquet import reading
+from fedscale.sweep.execution import outage
 from tests.support import records
-from tests.support.small_sweeps import SMALL
-from tests.support.tiny_run import ONE_DOMAIN, config, finish, orchestrator, same, untimed, words
-
-pytestmark = pytest.mark.usefixtures("small_transformers")
+from tests.support.inline_tune import without_table
+from tests.support.small_sweeps import SMALL, after_each_round, statuses, sweep
+from tests.support.tabular import config, start
+from tests.support.tiny_run import finish, same, untimed
 
 ROOT = Path(__file__).parents[2]
 
@@ -54,11 +55,11 @@ def temporary_files(folder):
 @pytest.fixture(scope="module")
 def baseline():
     """An uninterrupted run with three checkpoints."""
-    return finish(orchestrator(config(rounds=3, eval_every=1)))
+    return finish(start(config("dpsgd", rounds=3, eval_every=1)))
 
 
 def assert_resume_matches(root, baseline):
-    again = finish(orchestrator(baseline.config, str(root), resume=True))
+    again = finish(start(baseline.config, str(root), resume=True))
     assert same(again.payload(), baseline.payload())
     assert reading.completed_run_ids(root, "tiny") == {baseline.config.run_id}
     for name in ("rounds", "clients"):
@@ -73,7 +74,7 @@ def assert_resume_matches(root, baseline):
 
 @pytest.mark.slow
 def test_run_resumes_after_a_full_disk(disk, baseline):
-    run = orchestrator(baseline.config, str(disk))
+    run = start(baseline.config, str(disk))
     run.advance()
     committed = reading.load(disk / "tiny").drop(columns="status")
     free = shutil.disk_usage(disk).free
@@ -87,31 +88,30 @@ def test_run_resumes_after_a_full_disk(disk, baseline):
     assert_resume_matches(disk, baseline)
 
 
-@pytest.mark.usefixtures("one_cpu")
 @pytest.mark.slow
-def test_sweep_reports_a_full_disk_and_resumes(disk):
-    script = str(ROOT / "sweeps" / "dfrost_eps.py")
-    flags = ["--results", str(disk), "--address", "local", "--seeds", "0"]
-    impatient = "from fedscale.sweep.execution import outage; outage.PATIENCE_S = 12"
-    program = f"{impatient}; import runpy; runpy.run_path({script!r}, run_name='__main__')"
-    command = [sys.executable, "-c", program, *flags, *words(eval_every=1, **ONE_DOMAIN)]
+@pytest.mark.usefixtures("without_ray")
+@pytest.mark.final_table(computed=False)
+def test_sweep_reports_a_full_disk_and_resumes(disk, monkeypatch, capfd):
+    def fill_disk(run, round):
+        if (run.seed, round) == (1, 2):
+            with (disk / "others").open("ab") as file:
+                file.write(bytes(shutil.disk_usage(disk).free))
 
-    def run(*more):
-        return subprocess.run([*command, *more], capture_output=True, text=True, timeout=280)
-
-    remount(disk, "size=300k")
-    done = run()
-    assert done.returncode == 1 and done.stderr == ""
-    assert re.search(r"No space left on device; retrying for up to 0.2 minutes", done.stdout)
-    assert re.search(r"the sweep ended early: .*No space left on device", done.stdout)
-    assert "run 5/4" not in done.stdout
-    assert re.search(r"resume with: \S*python ", done.stdout)
-    remount(disk, "size=20m")
-    done = run()
-    assert done.returncode == 0, done.stdout
-    runs = reading.load(disk / "dfrost_eps", "runs")
-    assert len(runs) == 4 and (runs["status"] == "completed").all()
-    rounds = reading.load(disk / "dfrost_eps", "rounds")
+    monkeypatch.setattr(outage, "PATIENCE_S", 3)
+    monkeypatch.setattr(sys, "argv", ["study.py"])
+    options = f"fedavg rounds=3 eval_every=1 --seeds 0-2 --results {disk}"
+    with after_each_round(fill_disk):
+        assert sweep(options) == 1
+    stdout, stderr = capfd.readouterr()
+    assert stderr == ""
+    assert re.search(r"No space left on device; retrying for up to 0.05 minutes", stdout)
+    assert re.search(r"the sweep ended early: .*No space left on device", stdout)
+    assert "run 4/3" not in stdout
+    assert re.search(r"resume with: \S*python ", stdout)
+    (disk / "others").unlink()
+    assert sweep(options) == 0
+    assert statuses(disk / "s") == ["completed"] * 3
+    rounds = reading.load(disk / "s", "rounds")
     assert rounds.groupby("run_id")["round"].apply(list).map(lambda seen: seen == [1, 2, 3]).all()
 
 
@@ -128,7 +128,7 @@ def run_until_disk_is_full(run_config, root, capacity):
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(os, "fsync", sync)
-        finish(orchestrator(run_config, str(root)))
+        finish(start(run_config, str(root)))
     return count
 
 
@@ -150,7 +150,7 @@ def test_run_resumes_after_any_failed_write(tmp_path, baseline):
 
 @pytest.mark.slow
 def test_run_resumes_after_a_read_only_disk(disk, baseline):
-    run = orchestrator(baseline.config, str(disk))
+    run = start(baseline.config, str(disk))
     run.advance()
     remount(disk, "ro")
     with pytest.raises(StoreError, match="Read-only file system") as caught:
@@ -163,7 +163,7 @@ def test_run_resumes_after_a_read_only_disk(disk, baseline):
 
 @pytest.mark.slow
 def test_run_restarts_after_its_folder_is_deleted(tmp_path, baseline):
-    run = orchestrator(baseline.config, str(tmp_path / "r"))
+    run = start(baseline.config, str(tmp_path / "r"))
     run.advance()
     shutil.rmtree(tmp_path / "r")
     with pytest.raises(StoreError, match="was the results folder removed"):
@@ -228,39 +228,40 @@ def test_reads_are_consistent_during_concurrent_writes(tmp_path):
     assert temporary_files(tmp_path) == []
 
 
-def sweep(name, results, rounds):
-    return subprocess.Popen(
-        [
-            *(sys.executable, "-m", "fedscale.cli", "sweep", "fedavg", "--name", name),
-            *("--results", str(results), "--address", "local", "--workers", "0", "--seeds", "0"),
-            *(f"rounds={rounds}", "eval_every=1", *SMALL.split()),
-        ],
+FIRST_SWEEP = """
+import fedscale as fs
+
+fs.Sweep("fedavg", name="first", report=lambda results, name: []).main()
+"""
+
+
+@pytest.mark.slow
+def test_only_sweeps_with_different_names_run_concurrently(tmp_path, capsys):
+    """The other sweep starts a second Ray session on this machine."""
+    options = f"eval_every=1 --results {tmp_path} --address local --workers 0 --seeds 0"
+    first = subprocess.Popen(
+        [sys.executable, "-c", FIRST_SWEEP, *f"rounds=100 {options} {SMALL}".split()],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
     )
-
-
-@pytest.mark.slow
-def test_only_sweeps_with_different_names_run_concurrently(tmp_path):
-    first = sweep("first", tmp_path, rounds=100)
     limit = time.monotonic() + 120
     while not list(tmp_path.glob("first/_live/*/rounds-*")) and time.monotonic() < limit:
         time.sleep(0.05)
     first.send_signal(signal.SIGSTOP)  # It could otherwise end before the second one has started.
     try:
         before = {path.name for path in tmp_path.glob("first/_live/*")}
-        other, again = sweep("other", tmp_path, rounds=1), sweep("first", tmp_path, rounds=100)
-        error = again.communicate(timeout=120)[1]
-        assert first.poll() is None
-        assert again.returncode == 2 and error.count("\n") == 1, error
+        assert sweep(f"fedavg rounds=100 {options}", name="first") == 2
+        (error,) = capsys.readouterr().err.splitlines()
         assert "another sweep is writing to" in error
         assert before and before <= {path.name for path in tmp_path.glob("first/_live/*")}
+        with without_table():
+            assert sweep(f"fedavg rounds=1 {options}", name="other") == 0
+        assert capsys.readouterr().err == "" and first.poll() is None
     finally:
         first.send_signal(signal.SIGCONT)
-    for process in (first, other):
-        assert process.communicate(timeout=280)[1] == ""
-        assert process.returncode == 0
+    assert first.communicate(timeout=280)[1] == ""
+    assert first.returncode == 0
     for name in ("first", "other"):
         runs = reading.load(tmp_path / name, "runs")
         assert (runs["status"] == "completed").all()
