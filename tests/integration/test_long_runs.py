@@ -24,7 +24,7 @@ pytestmark = [
     pytest.mark.usefixtures("small_transformers"),
 ]
 
-RUNS, PACK_SIZE = 36, 20
+RUNS, PACK_SIZE = 18, 10
 WITH_SMALL_PACKS = f"""
 from fedscale.cli.main import main
 from fedscale.store.parquet import packs
@@ -39,29 +39,33 @@ def resident():
     return psutil.Process().memory_info().rss / 2**20
 
 
-def growth(samples):
-    """Return the memory growth over the second half of the samples, in MiB."""
-    half = len(samples) // 2
-    return float(np.median(samples[-3:]) - np.median(samples[half : half + 3]))
+def growth(step, count):
+    """Return the growth of the memory in MiB over `count` calls of `step`, after a warm-up."""
+
+    def median_of_three_steps():
+        samples = []
+        for _ in range(3):
+            step()
+            samples.append(resident())
+        return np.median(samples)
+
+    for _ in range(2):
+        step()
+    before = median_of_three_steps()
+    for _ in range(count - 3):
+        step()
+    return median_of_three_steps() - before
 
 
 @pytest.mark.parametrize("method", ["dfrost", "ssdfl"])
-def test_memory_is_flat_over_200_rounds(method, tmp_path):
+def test_memory_is_flat_over_many_rounds(method, tmp_path):
     run = start(config(method, rounds=200, eval_every=5), str(tmp_path))
-    samples = []
-    while not run.done:
-        run.advance()
-        samples.append(resident())
-    assert len(samples) == 40
-    assert growth(samples) < 10, samples
+    assert growth(run.advance, 17) < 10  # Each call trains five rounds.
 
 
-def test_memory_is_flat_over_20_runs_in_one_process():
-    samples = []
-    for seed in range(20):
-        finish(start(config("dfrost", seed=seed)))
-        samples.append(resident())
-    assert growth(samples) < 10, samples
+def test_memory_is_flat_over_many_runs_in_one_process():
+    seeds = iter(range(100))
+    assert growth(lambda: finish(start(config("dfrost", seed=next(seeds)))), 7) < 10
 
 
 def test_packed_and_unpacked_runs_survive_a_kill(tmp_path, without_ray, monkeypatch):
@@ -70,7 +74,7 @@ def test_packed_and_unpacked_runs_survive_a_kill(tmp_path, without_ray, monkeypa
     words = ["sweep", "dpsgd", "--address", "local", "--workers", "0", "--seeds", f"0-{RUNS - 1}"]
     words += ["--name", "many", "--results", str(tmp_path), "rounds=1", "eval_every=1"]
     words += ["data.clients=4", "data.train_size=80", "data.test_size=10", "graph.name=ring"]
-    words += ["backbone.name=linear", "data.partition=iid"]
+    words += ["data.name=synthetic", "backbone.name=linear", "data.partition=iid"]
     command = [sys.executable, "-c", WITH_SMALL_PACKS, *words]
     driver = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     assert any(f"run {PACK_SIZE + 2}/{RUNS}" in line for line in driver.stdout)

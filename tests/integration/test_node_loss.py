@@ -16,7 +16,7 @@ from fedscale.sweep.output.progress import Display
 from fedscale.sweep.planning.plan import Plan
 from tests.support import tabular
 from tests.support.cluster import SMALL_NODE, private_cluster
-from tests.support.tiny_run import KEYS, ONE_DOMAIN, config, finish, untimed
+from tests.support.tiny_run import finish, untimed
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
@@ -27,7 +27,16 @@ FAST_HEALTH_CHECKS = {
     "health_check_timeout_ms": 1000,
     "health_check_failure_threshold": 4,
 }
-RUN = config(workers=2, rounds=6, eval_every=1, **ONE_DOMAIN)
+KEYS = {
+    "data.name": "synthetic",
+    "data.synthetic_samples": 400,
+    "data.clients": 8,
+    "graph.name": "ring",
+    "backbone.name": "linear",
+    "rounds": 8,
+    "eval_every": 1,
+}
+RUN = fedscale.preset("dpsgd", workers=2, **KEYS)
 REPLACEMENT_TIMEOUT_S = 2
 """How long an impatient trial waits for a worker's replacement, instead of three minutes."""
 
@@ -79,8 +88,11 @@ def nodes_hosting(name):
 
 
 def lose(nodes, node_id):
+    """Kill a node, and wait until its worker is dead. It could otherwise finish a short run."""
     node = next(n for n in nodes.worker_nodes if n.node_id == node_id)
     nodes.remove_node(node, allow_graceful=False)
+    while node_id in nodes_hosting("ClientWorkerActor"):
+        time.sleep(0.1)
 
 
 @cache
@@ -102,6 +114,8 @@ def test_run_survives_the_loss_of_a_worker_node(nodes):
         if record["round"] == 3:
             lost.append(sorted(nodes_hosting("ClientWorkerActor") - nodes_hosting("_Session"))[0])
             lose(nodes, lost[0])
+        if record["round"] == RUN.rounds:
+            assert len(nodes_hosting("ClientWorkerActor")) == 2, "the worker is replaced"
 
     result = fedscale.run(RUN, address=nodes.address, on_measure=measured)
     assert lost and result.summary["status"] == "completed"
@@ -132,8 +146,7 @@ def make_trials_impatient(monkeypatch, marker):
 @pytest.mark.parametrize("later", [5])
 def test_sweep_survives_the_late_replacement_of_a_node(nodes, tmp_path, monkeypatch, later):
     """The new node joins only after the trial has stopped waiting for its second worker."""
-    sweep = Sweep("dfrost", name="small", report=lambda results, name: [])
-    keys = {**KEYS, **ONE_DOMAIN, "rounds": 6, "eval_every": 1}
+    sweep = Sweep("dpsgd", name="small", report=lambda results, name: [])
     lost, whole, timed_out = [], Display.measured, tmp_path / "timed out"
 
     def add_node_later():
@@ -160,7 +173,7 @@ def test_sweep_survives_the_late_replacement_of_a_node(nodes, tmp_path, monkeypa
         results=str(tmp_path),
         workers=2,
         seeds=(0,),
-        overrides=keys,
+        overrides=KEYS,
         shared_path=True,
     )
     assert running.run(Plan.make(sweep, request)) == 0

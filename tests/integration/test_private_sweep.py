@@ -96,7 +96,7 @@ def test_a_killed_sweep_with_two_workers_resumes_exactly(cache, scratch, tmp_pat
     before = fs.load("results/main")
     assert before["round"].tolist() == [1, 2]
 
-    with inline_tune():
+    with inline_tune(table=False):
         assert run_command(cli, COMMAND) == 0
         assert run_command(cli, [*COMMAND, "--results", "undisturbed"]) == 0
     assert fs.load("results/main")["train_seconds"][:2].equals(before["train_seconds"])

@@ -74,7 +74,7 @@ def start(workers, results, scratch):
 
 
 def run_in_this_process(workers, results):
-    with inline_tune(), pytest.MonkeyPatch.context() as patch:
+    with inline_tune(table=False), pytest.MonkeyPatch.context() as patch:
         patch.setattr(sys, "argv", ["script.py", str(workers), results])
         patch.syspath_prepend(Path.cwd())
         runpy.run_path("script.py", run_name="__main__")

@@ -18,23 +18,31 @@ from tests.support import tabular
 from tests.support.tiny_run import ONE_DOMAIN, config, finish, untimed
 
 
-@pytest.fixture(scope="module")
-def inline():
-    return fedscale.run(config(**ONE_DOMAIN))
-
-
 @pytest.mark.slow
-def test_workers_match_an_in_process_run_and_leave_the_callers_session_open(inline):
+def test_workers_match_an_in_process_run_and_leave_the_callers_session_open():
     import ray
 
+    few_images = {**ONE_DOMAIN, "data.clients": 4, "data.train_size": 20}
+    scaffold = tabular.config("scaffold", **{"regime.clients_per_round": 5})
     with sessions.session("local"):
         before = ray.get_runtime_context().get_job_id()
-        agree(fedscale.run(config(workers=2, **ONE_DOMAIN)), inline)
+        for run, workers in ((config(**few_images), 2), (scaffold, 1)):
+            agree(fedscale.run(run, workers=workers), fedscale.run(run))
         assert ray.is_initialized() and ray.get_runtime_context().get_job_id() == before
     assert not ray.is_initialized()
 
 
+@pytest.fixture
+def long_temporary_folder(monkeypatch, tmp_path):
+    """Set a temporary folder that a new session must avoid, because sockets need short paths."""
+    deep = tmp_path / ("x" * 120)
+    deep.mkdir()
+    monkeypatch.delenv("RAY_TMPDIR", raising=False)
+    monkeypatch.setenv("TMPDIR", str(deep))
+
+
 @pytest.mark.slow
+@pytest.mark.usefixtures("long_temporary_folder")
 def test_live_nodes_on_two_workers_survive_the_death_of_one_within_a_round(tmp_path):
     marker = tmp_path / "kill"
 
@@ -90,18 +98,6 @@ def test_a_stale_address_does_not_hang(monkeypatch, tmp_path):
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     monkeypatch.setenv("RAY_TMPDIR", str(tmp_path))
     assert sessions.resolve("auto") == "local"
-
-
-@pytest.mark.slow
-def test_long_temporary_folders_are_avoided(monkeypatch, tmp_path):
-    deep = tmp_path / ("x" * 120)
-    deep.mkdir()
-    monkeypatch.delenv("RAY_TMPDIR", raising=False)
-    monkeypatch.setenv("TMPDIR", str(deep))
-    run = tabular.config("scaffold", **{"regime.clients_per_round": 5})
-    result = fedscale.run(run, workers=1, address="local")
-    assert result.summary["status"] == "completed"
-    agree(result, fedscale.run(run))
 
 
 @pytest.mark.slow

@@ -9,16 +9,15 @@ import pytest
 
 import fedscale
 from fedscale.cluster import local
-from tests.support.tiny_run import ONE_DOMAIN
 
-OVERRIDES = [
-    "precision=float32",
-    "data.train_size=40",
-    "data.test_size=10",
-    "local.epochs=1",
-    "data.clients=8",
-    *(f"{key}={value}" for key, value in ONE_DOMAIN.items()),
-]
+KEYS = {
+    "data.name": "synthetic",
+    "data.synthetic_samples": 200,
+    "data.clients": 4,
+    "graph.name": "ring",
+    "backbone.name": "linear",
+    "rounds": 2,
+}
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -42,9 +41,7 @@ def test_aggregation_rule_defined_in_a_notebook_runs_on_a_worker(folder):
         "    power: float = 1.0\n"
         "    def merge(self, near):\n"
         "        return near.each(lambda v: self.power * v.median(0).values)",
-        "keys = dict(rounds=2, precision='float32', **{'data.train_size': 40, 'data.test_size': 10,"
-        " 'local.epochs': 1, 'data.clients': 8, 'data.name': 'fashion', 'data.partition': 'iid'})\n"
-        "run = fs.preset('dpsgd_pt', merge=Middle(power=0.5), **keys)\n"
+        f"run = fs.preset('dpsgd', merge=Middle(power=0.5), **{KEYS})\n"
         "found = fs.run(run, workers=1, address='local', results='results').summary\n"
         "print(found['status'], run.merge.origin.name, found['run_id'])",
     ]
@@ -65,9 +62,6 @@ def test_aggregation_rule_defined_in_a_notebook_runs_on_a_worker(folder):
     output = json.loads(Path("book.ipynb").read_text())["cells"][-1]["outputs"]
     text = "".join("".join(out.get("text", "")) for out in output)
     Path("same.py").write_text("\n".join(cells[:2]))  # same code, so the same run ID
-    keys = dict(word.split("=") for word in OVERRIDES)
-    run = fedscale.preset(
-        "dpsgd_pt", **keys, **{"merge.name": "same.py:Middle", "merge.power": 0.5}
-    )
-    assert f"completed Middle {run.replace({'rounds': 2}).run_id}" in text
+    run = fedscale.preset("dpsgd", **KEYS, **{"merge.name": "same.py:Middle", "merge.power": 0.5})
+    assert f"completed Middle {run.run_id}" in text
     assert fedscale.load("results/runs", "runs")["merge.power"][0] == 0.5

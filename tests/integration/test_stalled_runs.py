@@ -9,6 +9,7 @@ import fedscale as fs
 from fedscale.engine import diagnosis
 from fedscale.store.searches import tuning
 from fedscale.sweep.execution import retries, watchdog
+from tests.support.inline_tune import without_figures
 
 SMALL = {"data.name": "synthetic", "backbone.name": "linear", "data.clients": 2, "rounds": 2}
 
@@ -43,7 +44,8 @@ def test_every_winner_is_tested(one_cpu, tmp_path, monkeypatch, capsys):
     sweep = fs.Sweep(
         [Hangs, Dies], tune=2, tuner="tpe", seeds=1, name="main", eval_every=1, overrides=SMALL
     )
-    sweep.run(results=str(tmp_path), address="local", workers=0, max_silence=5)
+    with without_figures():
+        sweep.run(results=str(tmp_path), address="local", workers=0, max_silence=5)
 
     assert sweep.runs["status"].tolist() == ["completed"] * 2
     assert [selection.failed_trials for selection in tuning.read(tmp_path / "main")] == [1, 1]
