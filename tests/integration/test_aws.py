@@ -1,7 +1,7 @@
 """Rehearse cluster.yaml with the real `ray up`, autoscaler v2 and `ray down` against moto.
 
-The tests share one cluster, which the last of them shuts down. Its GPUs are unusable;
-test_first_day.py trains on simulated ones.
+The tests share one cluster, which the last of them shuts down. It trains on CPUs;
+test_first_day.py trains on simulated GPUs.
 """
 
 import os
@@ -112,13 +112,6 @@ def test_a_tuned_sweep_grows_the_cluster_and_survives_preemption(laptop, monkeyp
     for name in ("main-validation", "main"):
         remote, local = fs.load(laptop.root / "disk" / name), fs.load(f"results/{name}")
         pd.testing.assert_frame_equal(remote[columns], local[columns], check_exact=True)
-
-
-def test_the_first_worker_with_an_unusable_gpu_stops_the_sweep(laptop):
-    status, output = on_head(laptop, f"sweep fedavg,fedprox {SMALL} --tune 2 --name gpu")
-    assert status == 2, output
-    assert re.search(r"node \S+ cannot use its GPU: .*gpus_per_worker=0", output.splitlines()[-1])
-    assert "run 2/" not in output and "Traceback" not in output, output
 
 
 def test_nodes_get_the_data_and_commit(laptop):

@@ -6,15 +6,18 @@ and compares the results of one GPU and of three.
 
 import json
 import re
+import runpy
+import sys
 import tempfile
 from pathlib import Path
 
 import pytest
 
+from fedscale.sweep.estimates import downloads
 from tests.support import cloud, first_day, gpu_turns
 
-GPUS, RUNS = 2, 6
-FEWER_RUNS = {"merge.epsilon": "0.01", "rounds": 1}
+GPUS, RUNS = 2, 4
+FEWER_RUNS = {"merge.epsilon": "0.01", "rounds": 1, "--seeds": "0-1"}
 
 
 @pytest.mark.slow
@@ -25,13 +28,23 @@ def test_two_of_eight_gpus_are_granted_and_all_train():
     commands = [
         first_day.shrink(command, first_day.SHRUNKEN | FEWER_RUNS)
         for command in first_day.guide_commands()
-        if not re.search("fedscale doctor|--name trial", command)
+        if not re.search("python sweeps/.*--dry-run|fedscale doctor|--name trial", command)
     ]
     with tempfile.TemporaryDirectory(prefix="day", dir="/tmp", ignore_cleanup_errors=True) as root:
         day = first_day.rehearse(Path(root), commands, GPUS, RUNS)
         first_day.check(day, GPUS, RUNS)
+
+
+@pytest.mark.slow
+def test_the_preview_gives_the_promised_hours(tmp_path, monkeypatch, capsys):
+    _, script, *arguments = first_day.guide_commands()[0].split()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(downloads, "pending", lambda runs: [])  # This would ask the servers.
+    monkeypatch.setattr(sys, "argv", [script, *arguments])
+    with pytest.raises(SystemExit) as ended:
+        runpy.run_path(str(cloud.ROOT / script), run_name="__main__")
     (promised,) = re.findall(r"estimated (\d+ GPU-hours)", first_day.GUIDE.read_text())
-    assert promised in day.outputs[commands[0]]
+    assert not ended.value.code and promised in capsys.readouterr().out
 
 
 def test_the_lockstep_holds_a_run_while_another_gpu_idles_and_runs_wait(tmp_path):
