@@ -6,6 +6,7 @@ import pytest
 
 import fedscale as fs
 from tests.support import hosted_sweep, hosts
+from tests.support.inline_tune import without_table
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -21,7 +22,8 @@ def network():
 
 
 def test_one_command_survives_a_bad_node_an_outage_and_a_reboot(network, tmp_path):
-    expected = hosted_sweep.run_undisturbed(tmp_path, OPTIONS)
+    with without_table():
+        expected = hosted_sweep.run_undisturbed(tmp_path, OPTIONS)
     head, store, good, bad = map(network.add, ("head", "store", "w1", "w2"))
     hosted_sweep.set_up_head(head.disk)
     hosted_sweep.set_up_worker(good.disk, pause=0.5)

@@ -2,6 +2,7 @@
 
 import re
 import shutil
+import sys
 import tempfile
 from pathlib import Path
 
@@ -11,6 +12,7 @@ import pytest
 import fedscale as fs
 from fedscale.cli.main import cli
 from fedscale.sweep.options import run_command
+from tests.support.launcher import RAY_CLI
 from tests.support.slurm import PATH, two_nodes
 
 pytestmark = pytest.mark.slow
@@ -97,6 +99,8 @@ def folder(monkeypatch):
         monkeypatch.chdir(name)
         Path("slow_method.py").write_text(METHOD)
         Path("tmp").mkdir()
+        Path("ray").write_text(f'#!/bin/bash\nexec "{sys.executable}" -c "{RAY_CLI}" "$@"\n')
+        Path("ray").chmod(0o755)
         shutil.copy(ROOT / "clusters" / "slurm.sh", name)
         yield Path(name)
 
@@ -104,6 +108,7 @@ def folder(monkeypatch):
 @pytest.mark.timeout(1200)
 def test_a_sweep_finishes_by_itself_after_a_time_limit(folder, without_ray):
     variables = {"TMPDIR": str(folder / "tmp"), "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
+    variables["PATH"] = f"{folder}:{PATH}"
     variables["RAY_worker_niceness"] = "0"  # Other tests would starve the workers.
     with two_nodes(folder, RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER="0", **variables) as slurm:
         # Ray that is confined to the loopback interface refuses to start a second node.
