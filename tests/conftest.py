@@ -145,18 +145,18 @@ def without_ray(monkeypatch, request):
     """Run the trials of sweeps in this process, which saves about 20 seconds.
 
     The test's own `monkeypatch` is used, so that all replacements are undone in reverse order.
-    Only the tests of reports and of the manual draw the figures at the end of a sweep. Its table
-    is computed for those, for earlier releases' results, and for tests that capture the output.
-    The marker `final_table` overrides this.
+    The table at the end of a sweep is computed for earlier releases' results, and for tests that
+    capture the output. The marker `final_table` overrides this, and with `figures=True` also draws
+    the figures.
     """
     from tests.support.inline_tune import run_inline
 
-    folder = request.path.parent.name
-    figures = folder in ("report", "project")
     captures_output = not {"capsys", "capfd"}.isdisjoint(request.fixturenames)
-    table = figures or folder == "released" or captures_output
+    table = request.path.parent.name == "released" or captures_output
+    figures = False
     if marker := request.node.get_closest_marker("final_table"):
         table = marker.kwargs.get("computed", True)
+        figures = marker.kwargs.get("figures", False)
     run_inline(monkeypatch, figures, table)
 
 

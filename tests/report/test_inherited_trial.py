@@ -11,8 +11,7 @@ SMALL = {"data.name": "synthetic", "backbone.name": "linear", "data.clients": 4,
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("without_ray")
-def test_a_study_has_all_trials_of_its_race(tmp_path, monkeypatch):
-    monkeypatch.setattr("matplotlib.figure.Figure.savefig", lambda *_, **__: None)
+def test_a_study_has_all_trials_of_its_race(tmp_path):
     sweep = fs.Sweep(["fedavg", "fedprox"], tune=3, seeds=1, name="main", **SMALL)
     sweep.run(address="local", workers=0, results=str(tmp_path))
     fedavg, fedprox = tuning.read(tmp_path / "main")

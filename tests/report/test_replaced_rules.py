@@ -49,6 +49,7 @@ def test_which_overrides_replace_a_rule(method, overrides, is_replaced):
     assert replaced_rules(method, settings) == (overrides if is_replaced else {})
 
 
+@pytest.mark.final_table(figures=True)
 @pytest.mark.usefixtures("cache", "without_ray")
 def test_every_view_marks_the_row(capsys, monkeypatch):
     from matplotlib.figure import Figure

@@ -108,6 +108,7 @@ def test_a_contour_plot_orders_numeric_choices_by_size(tmp_path, last):
 
 
 @pytest.mark.slow
+@pytest.mark.final_table
 @pytest.mark.usefixtures("without_ray")
 @pytest.mark.parametrize("more", ["", "local.batch_size=4..9"])
 def test_the_printed_command_confirms_the_best_trial(tmp_path, monkeypatch, more):

@@ -75,9 +75,17 @@ def workers_in_this_process(config, *_):
 
 
 @contextmanager
-def without_figures():
+def without_rendering():
+    """Draw figures, but leave their files empty. Layout and rendering take most of their time."""
     from matplotlib.figure import Figure
 
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Figure, "savefig", lambda *_, **__: None)
+        yield
+
+
+@contextmanager
+def without_figures():
     from fedscale.report import build
 
     draw_figure = build.draw_figure
@@ -88,8 +96,7 @@ def without_figures():
     def draw_empty_figure(root, name, _, options):
         return draw_figure(root, name, lambda: empty_figure(options), options)
 
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Figure, "savefig", lambda *_, **__: None)
+    with without_rendering(), pytest.MonkeyPatch.context() as patch:
         patch.setattr(build, "draw_figure", draw_empty_figure)
         patch.setattr(build, "rounds_curve", lambda *_, options, **__: empty_figure(options))
         yield
