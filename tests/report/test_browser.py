@@ -47,19 +47,62 @@ def is_remote(address):
     return address.startswith("http") and not address.startswith("http://127.0.0.1")
 
 
-@contextmanager
-def open_tab(browser, address, width=1280, scheme="light"):
-    """Open a page, and check that it fits the viewport and logs no errors."""
+def listen(tab):
+    """Return a list that collects a tab's errors and its requests to other hosts."""
     errors = []
-    with browser.new_page(viewport={"width": width, "height": 900}, color_scheme=scheme) as tab:
-        tab.on("pageerror", lambda error: errors.append(str(error)))
-        tab.on("console", lambda log: errors.append(log.text) if log.type == "error" else None)
-        tab.on("request", lambda sent: errors.append(sent.url) if is_remote(sent.url) else None)
-        tab.set_default_timeout(180_000)  # Plotly is slow to start beside other test processes.
+    tab.on("pageerror", lambda error: errors.append(str(error)))
+    tab.on("console", lambda log: errors.append(log.text) if log.type == "error" else None)
+    tab.on("request", lambda sent: errors.append(sent.url) if is_remote(sent.url) else None)
+    tab.set_default_timeout(180_000)  # Plotly is slow to start beside other test processes.
+    return errors
+
+
+@contextmanager
+def open_tab(browser, address, width=1280):
+    """Open a page, and check that it fits the viewport and logs no errors."""
+    with browser.new_page(viewport={"width": width, "height": 900}) as tab:
+        errors = listen(tab)
         tab.goto(address)
         assert tab.evaluate("document.documentElement.scrollWidth") <= width, address
         yield tab
     assert errors == [], address
+
+
+GO_TO_VIEW = """(view) => {
+  history.pushState(null, "", `#${view}`);
+  dispatchEvent(new HashChangeEvent("hashchange"));
+  scrollTo(0, 0);
+}"""
+
+
+@pytest.fixture(scope="module")
+def show(browser):
+    """Return a function like `open_tab` that keeps one tab per report, because Plotly loads slowly.
+
+    The address holds all that the user has chosen, so going to it undoes an earlier test's steps.
+    """
+    loaded = {}
+
+    @contextmanager
+    def show_view(report, view="", width=1280, scheme="light"):
+        if report not in loaded:
+            tab = browser.new_page()
+            loaded[report] = tab, listen(tab)
+            tab.goto(report)
+        tab, errors = loaded[report]
+        tab.set_viewport_size({"width": width, "height": 900})
+        tab.emulate_media(media="screen", color_scheme=scheme)
+        tab.evaluate(GO_TO_VIEW, view)
+        assert tab.evaluate("document.documentElement.scrollWidth") <= width, report
+        try:
+            yield tab
+            assert errors == [], report
+        finally:
+            errors.clear()
+
+    yield show_view
+    for tab, _ in loaded.values():
+        tab.close()
 
 
 def build_report(root):
@@ -151,8 +194,8 @@ def report(tmp_path_factory):
     return build_report(root)
 
 
-def test_filters_change_the_charts(report, browser):
-    with open_tab(browser, report, width=390, scheme="dark") as tab:
+def test_filters_change_the_charts(report, show):
+    with show(report, width=390, scheme="dark") as tab:
         tab.get_by_text("show 10 more").click()
         assert tab.locator("#runs tbody tr").count() == 210
         others, *best = traces(tab, 1)
@@ -175,7 +218,8 @@ def test_filters_change_the_charts(report, browser):
 TRY_EVERY_OPTION = """() => {
   const fields = () => document.querySelectorAll("#filters select, #controls select"), pages = [];
   for (let i = 0; i < fields().length; i++) {
-    for (const value of [...[...fields()[i].options].map((o) => o.value), fields()[i].value]) {
+    const first = fields()[i].value, values = [...fields()[i].options].map((o) => o.value);
+    for (const value of [...values.filter((other) => other !== first), first]) {
       fields()[i].value = value;
       fields()[i].dispatchEvent(new Event("change"));
       const sections = document.querySelectorAll("#comparison, #charts, #runs");
@@ -186,8 +230,8 @@ TRY_EVERY_OPTION = """() => {
 }"""
 
 
-def test_every_control_works(report, browser):
-    with open_tab(browser, report) as tab:
+def test_every_control_works(report, show):
+    with show(report) as tab:
         for name in ("failed", "equal", "other"):
             tab.locator("#sweeps select").first.select_option(label=name)
             pages = tab.evaluate(TRY_EVERY_OPTION)
@@ -229,8 +273,8 @@ def unstable(tmp_path_factory):
     return build_report(root)
 
 
-def test_runs_without_a_component_are_the_value_none(unstable, browser):
-    with open_tab(browser, unstable) as tab:
+def test_runs_without_a_component_are_the_value_none(unstable, show):
+    with show(unstable) as tab:
         tab.locator("#sweeps select").first.select_option(label="u")
         table = table_rows(tab, "#comparison")
         assert table["compression.name"].tolist() == ["none", "topk", "–"]
@@ -243,8 +287,8 @@ def test_runs_without_a_component_are_the_value_none(unstable, browser):
         assert [trace["mode"] for trace in traces(tab, 0)] == ["markers"] * 2
 
 
-def test_a_ticked_row_and_its_curves_are_both_in_the_window(report, browser):
-    with open_tab(browser, report) as tab:
+def test_a_ticked_row_and_its_curves_are_both_in_the_window(report, show):
+    with show(report) as tab:
         for index in (0, 100, -1):
             box = tab.locator("#runs input").nth(index)
             box.click()
@@ -254,11 +298,11 @@ def test_a_ticked_row_and_its_curves_are_both_in_the_window(report, browser):
             assert plot["y"] + plot["height"] <= tab.viewport_size["height"]
 
 
-def test_charts_mark_lost_runs_and_keep_a_reference_on_its_data(unstable, browser):
+def test_charts_mark_lost_runs_and_keep_a_reference_on_its_data(unstable, show):
     def reference_x():
         return [trace["x"] for trace in traces(tab, 0) if trace["name"].startswith("base")]
 
-    with open_tab(browser, unstable) as tab:
+    with show(unstable) as tab:
         note = "not completed, not drawn: 2 diverged (SCAFFOLD, data.alpha=10, local.lr=1)"
         assert note in tab.locator("#charts figcaption").first.text_content()
         assert traces(tab, 0)[0]["marker"]["symbol"] == ["circle", "circle-open"]
@@ -270,8 +314,8 @@ def test_charts_mark_lost_runs_and_keep_a_reference_on_its_data(unstable, browse
         assert reference_x() == []
 
 
-def test_a_diverged_run_is_listed_last_and_has_its_own_curves(unstable, browser):
-    with open_tab(browser, unstable) as tab:
+def test_a_diverged_run_is_listed_last_and_has_its_own_curves(unstable, show):
+    with show(unstable) as tab:
         for _ in ("as in the table", "ascending", "descending"):
             assert table_rows(tab, "#runs")["status"].tolist()[-2:] == ["diverged"] * 2
             tab.get_by_role("button", name="final test accuracy").click()
@@ -284,8 +328,8 @@ def test_a_diverged_run_is_listed_last_and_has_its_own_curves(unstable, browser)
             assert plot.evaluate("(plot) => plot.layout.yaxis.type") == "log"
 
 
-def test_each_sweep_starts_with_its_own_metric_which_the_clients_box_follows(unstable, browser):
-    with open_tab(browser, unstable) as tab:
+def test_each_sweep_starts_with_its_own_metric_which_the_clients_box_follows(unstable, show):
+    with show(unstable) as tab:
         metric = tab.locator("#controls select").first
         metric.select_option("loss")
         tab.locator("#sweeps select").first.select_option(label="t")
@@ -296,8 +340,8 @@ def test_each_sweep_starts_with_its_own_metric_which_the_clients_box_follows(uns
         assert box.evaluate("(plot) => plot.data[0].x") == [0, 25, 50, 75] * 3
 
 
-def test_a_print_from_dark_mode_has_dark_labels_and_names_its_filters(unstable, browser):
-    with open_tab(browser, unstable, scheme="dark") as tab:
+def test_a_print_from_dark_mode_has_dark_labels_and_names_its_filters(unstable, show):
+    with show(unstable, scheme="dark") as tab:
         tab.get_by_label("filter seed").select_option("0")
         tab.emulate_media(media="print")
         assert tab.get_by_text("filtered by seed=0").is_visible()
@@ -337,8 +381,8 @@ def test_the_searches_of_a_tuned_sweep_are_drawn_when_opened(browser, tmp_path):
         tab.get_by_role("link", name="curves and commands").wait_for()
 
 
-def test_the_view_survives_a_comparison_and_says_what_ignores_it(unstable, browser):
-    with open_tab(browser, unstable, 390) as tab:
+def test_the_view_survives_a_comparison_and_says_what_ignores_it(unstable, show):
+    with show(unstable, width=390) as tab:
         score = tab.get_by_role("button", name="final test accuracy").bounding_box()
         assert score["x"] + score["width"] < 390
         tab.get_by_label("filter seed").select_option("1")
@@ -360,8 +404,8 @@ def layout_of(tab, section, chart=0):
     return plot.evaluate("(plot) => plot.layout")
 
 
-def test_the_tables_follow_the_filters(unstable, browser):
-    with open_tab(browser, unstable) as tab:
+def test_the_tables_follow_the_filters(unstable, show):
+    with show(unstable) as tab:
         whole = table_rows(tab, "#comparison > section:first-child")
         tab.get_by_label("filter local.lr").select_option("0.1")
         shown = table_rows(tab, "#comparison > section:first-child")
@@ -375,8 +419,8 @@ def test_the_tables_follow_the_filters(unstable, browser):
         assert tab.locator("#comparison .js-plotly-plot").count() == 0
 
 
-def test_a_filter_finds_the_rows_that_a_long_table_omits(report, browser):
-    with open_tab(browser, report) as tab:
+def test_a_filter_finds_the_rows_that_a_long_table_omits(report, show):
+    with show(report) as tab:
         listed = {*table_rows(tab, "#comparison")["merge.epsilon"]}
         values = tab.get_by_label("filter merge.epsilon").locator("option").all_text_contents()
         omitted = next(value for value in values[1:] if value not in listed)
@@ -384,12 +428,12 @@ def test_a_filter_finds_the_rows_that_a_long_table_omits(report, browser):
         assert table_rows(tab, "#comparison")["merge.epsilon"].tolist() == [omitted]
 
 
-def test_the_address_keeps_the_view(unstable, browser):
+def test_the_address_keeps_the_view(unstable, show):
     def view():
         menus = [menu.input_value() for menu in tab.locator("select").all()]
         return menus, tab.locator("#runs").inner_html(), tab.locator("#chosen pre").count()
 
-    with open_tab(browser, unstable) as tab:
+    with show(unstable) as tab:
         tab.locator("#sweeps select").first.select_option(label="u")
         tab.get_by_label("compare with").select_option("s")
         tab.get_by_label("filter seed").select_option("1")
@@ -432,8 +476,8 @@ def mixed(tmp_path_factory):
     return build_report(root)
 
 
-def test_every_score_has_the_name_of_its_own_split(mixed, browser):
-    with open_tab(browser, f"{mixed}#sweep=search&compare=folds") as tab:
+def test_every_score_has_the_name_of_its_own_split(mixed, show):
+    with show(mixed, "sweep=search&compare=folds") as tab:
         table = table_rows(tab, "#runs").set_index("sweep")
         for sweep, own, other in [
             ("search", "validation", "test"),
@@ -452,8 +496,8 @@ def test_every_score_has_the_name_of_its_own_split(mixed, browser):
         assert [len(traces(tab, chart, "#chosen")) for chart in range(3)] == [1, 1, 2]
 
 
-def test_any_number_of_runs_are_compared_with_their_exact_settings(mixed, browser):
-    with open_tab(browser, f"{mixed}#sweep=search") as tab:
+def test_any_number_of_runs_are_compared_with_their_exact_settings(mixed, show):
+    with show(mixed, "sweep=search") as tab:
         assert {*tab.locator("#failed td:nth-child(2)").all_text_contents()} == {
             "failed",
             "pruned",
@@ -471,8 +515,8 @@ def test_any_number_of_runs_are_compared_with_their_exact_settings(mixed, browse
         assert tab.locator("#chosen > *").count() == tab.locator("#runs :checked").count() == 0
 
 
-def test_folds_and_stored_baselines_have_the_values_of_their_tables(mixed, browser):
-    with open_tab(browser, f"{mixed}#sweep=folds") as tab:
+def test_folds_and_stored_baselines_have_the_values_of_their_tables(mixed, show):
+    with show(mixed, "sweep=folds") as tab:
         assert table_rows(tab, "#comparison")["accuracy %"].tolist() == ["61.0 ± 1.4"] * 2
         assert [last_lines(trace) for trace in traces(tab, 0)] == [["61.0 ± 1.4"]] * 2
         assert (
@@ -498,8 +542,8 @@ def exploding(tmp_path_factory):
     return build_report(root)
 
 
-def test_an_exploding_loss_is_drawn_in_every_round_on_a_logarithmic_axis(exploding, browser):
-    with open_tab(browser, f"{exploding}#metric=loss") as tab:
+def test_an_exploding_loss_is_drawn_in_every_round_on_a_logarithmic_axis(exploding, show):
+    with show(exploding, "metric=loss") as tab:
         assert [trace["y"] for trace in traces(tab, 1)] == [[1, 1, 1.8e22, 1]] * 2
         assert layout_of(tab, "#charts", 1)["yaxis"]["type"] == "log"
         assert {*table_rows(tab, "#runs")["status"]} == {"completed, but its loss exploded"}
@@ -511,8 +555,8 @@ def test_an_exploding_loss_is_drawn_in_every_round_on_a_logarithmic_axis(explodi
         assert tab.locator("#charts .warning").count() == 0  # Only the bands reach below 0.
 
 
-def test_legends_answer_to_keys_and_labels_follow_the_theme(exploding, browser):
-    with open_tab(browser, exploding) as tab:
+def test_legends_answer_to_keys_and_labels_follow_the_theme(exploding, show):
+    with show(exploding) as tab:
         plot = tab.locator("#charts .js-plotly-plot").nth(1)
         plot.locator(".legend .traces").first.focus()
         for num_hidden in (2, 0):  # A curve and its band
