@@ -9,6 +9,7 @@ import os
 import re
 from collections import Counter
 from contextlib import redirect_stdout
+from dataclasses import replace
 from functools import lru_cache
 from itertools import combinations, product
 from statistics import fmean
@@ -30,7 +31,16 @@ from fedscale.report.html import html_report
 from fedscale.report.summary import shortening
 from fedscale.report.values.view import SweepView
 from tests.support import expected_tables, planted_sweeps, shown_tables
-from tests.support.planted_sweeps import COMPONENT, LABEL, METHODS, NAME, RATE, UNSWEPT_ALPHA
+from tests.support.planted_sweeps import (
+    COMPONENT,
+    CONDITIONS,
+    LABEL,
+    METHODS,
+    NAME,
+    RATE,
+    UNSWEPT_ALPHA,
+    draw,
+)
 
 TITLES = {
     "fedavg": "FedAvg",
@@ -40,30 +50,62 @@ TITLES = {
     "mnist": "MNIST",
     "topk": "top-k",
 }
-NUM_EXAMPLES = int(os.environ.get("FEDSCALE_TEST_EXAMPLES", "12"))
+NUM_EXAMPLES = int(os.environ.get("FEDSCALE_TEST_EXAMPLES", "0"))
 RATES = tuple(number / 100 for number in range(1, shortening.ROWS + 5))
 LARGE = planted_sweeps.Design("grid", ("fedavg",), {RATE: RATES}, None, 2, num_lost=5, seed=1000)
 """It has more rows than the tables and the learning curves show."""
 PLAIN = planted_sweeps.Design("grid", METHODS, {}, {"method": "fedavg"}, 3, num_lost=0, seed=1001)
 """Methods without a grid, of which one is declared as the reference."""
-PAIRS = [
-    planted_sweeps.Design(
-        "grid", ("fedavg",), {key: values}, {"method": "fedavg", key: values[0]}, 3, 0, seed=seed
-    )
-    for seed, key, values in [(1002, RATE, (0.01, 0.1)), (1003, COMPONENT, ("none", "topk"))]
-]
-"""Axes of two values, one of which is the reference."""
+PAIR = planted_sweeps.Design(
+    "grid",
+    ("fedavg",),
+    {COMPONENT: ("none", "topk")},
+    {"method": "fedavg", COMPONENT: "none"},
+    3,
+    num_lost=0,
+    seed=1003,
+)
+"""An axis of two values, one of which is the reference."""
 TWO_AXES = {RATE: (0.01, 0.03, 0.1), "data.alpha": (0.1, 1.0)}
-DIVERGING = [
-    planted_sweeps.Design("grid", METHODS[:count], TWO_AXES, None, 2, num_lost=count - 1, seed=seed)
-    for seed, count in [(1004, 2), (1005, 3)]
+DIVERGING = planted_sweeps.Design("grid", METHODS, TWO_AXES, None, 2, num_lost=2, seed=1005)
+"""A grid of two settings, in which only some methods lose cells."""
+DATASETS = replace(draw(0), axes={"data.name": CONDITIONS["data.name"], RATE: (0.01, 0.03)})
+"""One method without a reference, whose rows compete within each dataset."""
+LOST_FOLDS = replace(
+    draw(7), seeds=4, axes={RATE: (0.01, 0.03)}, reference={"method": "scaffold", RATE: 0.03}
+)
+"""A cross-validation in which some seeds lack a fold."""
+MAIN_DESIGNS = [
+    replace(draw(4), seeds=3),
+    PAIR,
+    draw(5),
+    draw(2),
+    replace(draw(11), methods=("fedprox",)),
+    DATASETS,
 ]
-"""Grids of two settings, in which only some methods lose cells."""
-DESIGNS = [*map(planted_sweeps.draw, range(NUM_EXAMPLES)), LARGE, PLAIN, *PAIRS, *DIVERGING]
+"""Each kind of sweep, which suffices for the views that only build on the sweep's table."""
+DESIGNS = [
+    *MAIN_DESIGNS,
+    draw(1),  # a search whose first trial is the reference
+    draw(6),  # a tuned sweep without a reference, and with lost runs
+    LOST_FOLDS,
+    LARGE,
+    PLAIN,
+    DIVERGING,
+    *map(draw, range(12, 12 + NUM_EXAMPLES)),
+]
 pytestmark = pytest.mark.slow_except("grid-4", "grid-1003")
 
 
-@pytest.fixture(scope="module", params=DESIGNS, ids=lambda design: f"{design.kind}-{design.seed}")
+def name_of(design):
+    return f"{design.kind}-{design.seed}"
+
+
+# These designs lead `DESIGNS`, because pytest shares a fixture between cases of the same index.
+for_main_designs = pytest.mark.parametrize("sweep", MAIN_DESIGNS, ids=name_of, indirect=True)
+
+
+@pytest.fixture(scope="module", params=DESIGNS, ids=name_of)
 def sweep(request, tmp_path_factory):
     """Store a sweep and write its report, with the figures kept in place of their images."""
     design = request.param
@@ -200,6 +242,7 @@ def test_the_csv_file_has_every_row_with_six_digits(sweep):
     assert_has_every_row(pd.read_csv(sweep.root / f"figures/{NAME}.csv"), sweep.expected)
 
 
+@for_main_designs
 def test_the_python_table_has_every_row(sweep, program):
     assert_has_every_row(program.table(by_fold=False), sweep.expected)
 
@@ -245,6 +288,7 @@ def test_the_figure_draws_each_row_where_it_ran(sweep):
     assert_draws_each_row(sweep.figures[NAME], sweep)
 
 
+@for_main_designs
 def test_the_python_figure_draws_each_row_where_it_ran(sweep, program):
     assert_draws_each_row(program.figure(), sweep)
 
@@ -471,6 +515,7 @@ def analysed(sweep, analyse):
         return records_of(analyse(str(sweep.root / NAME)))
 
 
+@for_main_designs
 def test_the_ablation_ranks_the_rows_as_the_table_does(sweep):
     expected = sweep.expected
     table = analysed(sweep, ablation)
@@ -485,6 +530,7 @@ def test_the_ablation_ranks_the_rows_as_the_table_does(sweep):
             assert shown == exactly([row.mean, row.std, row.mean - group[0].mean]), row
 
 
+@for_main_designs
 def test_the_sensitivity_covers_the_whole_grid(sweep):
     design = sweep.design
     table = analysed(sweep, sensitivity)
@@ -513,7 +559,7 @@ def test_the_sensitivity_covers_the_whole_grid(sweep):
 def test_the_lines_of_the_effects_average_the_same_cells(sweep):
     design = sweep.design
     figure = sweep.figures.get(f"{NAME}_effects")
-    assert figure or design not in DIVERGING
+    assert figure or design is not DIVERGING
     if not figure or "data.name" in design.keys:  # Each dataset then has its own lines.
         return
     rows = [row for row in sweep.expected.rows if row.method in design.methods]
@@ -527,7 +573,7 @@ def test_the_lines_of_the_effects_average_the_same_cells(sweep):
         ]
         for axes in panels:
             assert any(draws_means(axes, rows, key, other, values) for values in candidates), key
-        assert panels or design not in DIVERGING
+        assert panels or design is not DIVERGING
 
 
 def draws_means(axes, rows, key, other, averaged):
@@ -549,6 +595,7 @@ def draws_means(axes, rows, key, other, averaged):
     return True
 
 
+@for_main_designs
 def test_the_communication_curves_end_at_the_means(sweep):
     table = analysed(sweep, communication)
     ends = [cells for cells in table if cells["round"] == planted_sweeps.ROUNDS]
