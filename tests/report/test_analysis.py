@@ -87,18 +87,23 @@ def run_script(monkeypatch, capsys):
     return run
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("analyse", [ablation, sensitivity, communication, client_spread])
-def test_command_line(analyse, folder, run_script):
-    printed = run_script(analyse, folder)
+def assert_describes_the_runs(printed):
     assert "10 completed, 1 failed" in printed and "dfrost" in printed
     assert "left out: 1 failed (dfrost, merge.epsilon=0.5, merge.lam=0.2)" in printed
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("analyse", [sensitivity, communication, client_spread])
+def test_command_line(analyse, folder, run_script):
+    assert_describes_the_runs(run_script(analyse, folder))
+
+
+@pytest.mark.slow
 def test_the_shared_command_line_takes_a_folder_of_sweeps(folder, run_script, capsys):
     everything = run_script(ablation, folder.parent)
-    assert run_script(ablation, folder) in everything and "No completed runs" in everything
+    printed = run_script(ablation, folder)
+    assert_describes_the_runs(printed)
+    assert printed in everything and "No completed runs" in everything
     with pytest.raises(SystemExit, match="2"):
         run_script(ablation, folder / "missing")
     assert capsys.readouterr().err.count("\n") == 1

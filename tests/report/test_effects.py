@@ -18,6 +18,7 @@ from fedscale.report.html import html_report
 from fedscale.report.table.samples import RunValue, Sample, collect
 from fedscale.report.values.view import SweepView
 from tests.support import grids
+from tests.support.inline_tune import without_figures
 
 EPS, LAM = "merge.epsilon", "merge.lam"
 
@@ -134,7 +135,8 @@ def test_each_scale_is_reported_as_if_it_were_alone(tmp_path, capsys):
 
     for epsilon, seed in product((0.1, 0.5), range(3)):
         grids.write(tmp_path, {"scale": "offline", EPS: epsilon}, seed, epsilon + seed / 9)
-    written = dispatch.report_all(str(tmp_path))
+    with without_figures():
+        written = dispatch.report_all(str(tmp_path))
     assert "s (scale offline): " in capsys.readouterr().out
     assert str(tmp_path / "figures/s_effects.png") in written
     for path, content in alone.items():

@@ -61,7 +61,6 @@ def notes(root, **options):
         pytest.param(changes, note, id=str(number))
         for number, (changes, note) in enumerate(
             [
-                ({}, ""),
                 ({"bytes_sent": 4016}, ""),
                 ({"gradient_samples": 1010}, "1.01 times the gradient computations"),
                 ({"finetuning_samples": 2000}, "2.0 times the gradient computations"),

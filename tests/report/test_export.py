@@ -23,6 +23,7 @@ from fedscale.store.parquet import store
 from fedscale.store.searches import baselines, tuning
 from fedscale.sweep.options import run_command
 from tests.support import records
+from tests.support.inline_tune import without_rendering
 
 FINAL = {("fedavg", 0.1): 0.60, ("scaffold", 0.1): 0.70, ("Mine", 0.1): 0.65}
 FINAL |= {("fedavg", 1.0): 0.80, ("scaffold", 1.0): 0.78, ("Mine", 1.0): 0.85}
@@ -238,6 +239,7 @@ def test_a_server_method_stands_under_every_topology_but_not_under_every_attack(
 
 
 @pytest.mark.slow
+@without_rendering()
 def test_the_appendix_has_the_tuned_values_that_the_cells_omit(tmp_path, monkeypatch):
     def store_run(sweep, config, **more):
         monkeypatch.setattr(records, "run_id", lambda _: config.run_id)
@@ -264,6 +266,7 @@ def test_the_appendix_has_the_tuned_values_that_the_cells_omit(tmp_path, monkeyp
 
 
 @pytest.mark.slow
+@without_rendering()
 def test_stored_baselines_are_marked_and_paired_by_seed(tmp_path):
     for seed, (own, theirs) in enumerate([(0.6, 0.5), (0.9, 0.7), (0.9, 0.6)]):
         write(tmp_path, "s", "Mine", seed, own)

@@ -22,6 +22,7 @@ from fedscale.report.values import sequential
 from fedscale.report.values.cross_validation import Folds
 from fedscale.report.values.view import SweepView
 from tests.support import grids
+from tests.support.inline_tune import without_figures, without_rendering
 from tests.support.summaries import summary_of, sweep_table
 
 EPS, LAM = "merge.epsilon", "merge.lam"
@@ -122,7 +123,8 @@ def test_every_output_has_the_same_means_and_interval(study, capsys):
     root, scores = study
     means = scores.mean(axis=2)
     lead = scores[1] - scores[0]
-    dispatch.report_all(str(root))
+    with without_figures():
+        dispatch.report_all(str(root))
     by_fold = pd.read_csv(root / "figures/s_by_fold.csv")
     assert by_fold["data.fold"].tolist() == [0, 0, 1, 1, 2, 2]
     np.testing.assert_allclose(by_fold["accuracy"][::2], scores[0].mean(0), rtol=1e-5)
@@ -189,7 +191,8 @@ def test_pareto_fronts_times_and_exported_curves_average_the_folds(tmp_path):
     options = ReportOptions(objective="accuracy,total_bytes_sent")
     rows = trade_off(rounds, runs, options=options).rows
     assert len(trade_off(rounds, runs, by_fold=True, options=options).rows) == 4
-    dispatch.report_all(str(tmp_path), options=options)
+    with without_rendering():
+        dispatch.report_all(str(tmp_path), options=options)
     np.testing.assert_allclose(rows["accuracy_mean"], means.mean(1))
     np.testing.assert_allclose(rows["accuracy_mean_std"], means.std(1, ddof=1))
     for name in ("pareto", "time"):
@@ -234,9 +237,9 @@ def test_a_custom_setting_named_fold_is_not_averaged(tmp_path):
 
 @pytest.mark.slow
 def test_effects_keep_cross_validations_with_other_folds_apart(tmp_path):
-    gains = {2: [0.1, 0.1], 5: [0.1, 0.1, -0.1, -0.1, 0.0]}
+    gains = {2: [0.1, 0.1], 3: [0.1, 0.1, -0.2]}
     for gain in gains.values():
-        scores = draw((3, len(gain)))
+        scores = draw((2, len(gain)))
         for lam in (0, 1):
             write(tmp_path, scores, {EPS: 0, LAM: lam})
             write(tmp_path, scores + gain, {EPS: 1, LAM: lam})

@@ -20,7 +20,7 @@ from tests.support.summaries import sweep_table
 @pytest.fixture(scope="module")
 def page(tmp_path_factory):
     root = tmp_path_factory.mktemp("page")
-    records.write_sweep(root)
+    records.write_sweep(root, epsilons=(0.1, 1.0))
     records.write(root, "other", records.config(0, epsilon=0.5))
     records.write(root, "other", records.config(1), status="failed", upto=0)
     assert run_command(cli, ["report", str(root), "--html"]) == 0
@@ -69,7 +69,7 @@ def data(page):
 
 def test_embedded_data_matches_the_results(page):
     eps, other = data(page)["sweeps"]
-    assert (eps["name"], len(eps["runs"]), eps["keys"]) == ("eps", 15, ["merge.epsilon"])
+    assert (eps["name"], len(eps["runs"]), eps["keys"]) == ("eps", 9, ["merge.epsilon"])
     run = next(run for run in eps["runs"] if run["own"].get("merge.epsilon") == 0.1)
     assert run["rounds"]["round"] == [2, 4, 6] and run["rounds"]["bytes"] == [8000, 16000, 24000]
     stored = fs.load(page.parent / "eps", where={"run_id": run["id"]})["accuracy_mean"].dropna()

@@ -13,6 +13,7 @@ from fedscale.report.html import html_report
 from fedscale.report.table import typesetting
 from fedscale.report.values import swept_references
 from tests.support import grids
+from tests.support.inline_tune import without_rendering
 
 SCORES = {"fedavg": [0.50, 0.54, 0.51], "scaffold": [0.60, 0.61, 0.66], "fedprox": [0.4, 0.5, 0.42]}
 
@@ -86,7 +87,8 @@ def test_a_grid_of_two_values_keeps_its_key_if_one_is_the_reference(tmp_path):
     write(tmp_path, "fedavg", {"local.epochs": 1}, label="plain")
     write(tmp_path, "fedavg", {"local.epochs": 2}, shift=0.1)
     declare(tmp_path)
-    assert str(tmp_path / "figures/s.png") in build.report(tmp_path, "s", over_rounds=False)
+    with without_rendering():
+        assert str(tmp_path / "figures/s.png") in build.report(tmp_path, "s", over_rounds=False)
     assert pd.read_csv(tmp_path / "figures/s.csv")["local.epochs"][0] == 2
     assert html_report.sweep_data(tmp_path / "s", "s")["keys"] == ["local.epochs"]
 

@@ -64,7 +64,6 @@ OWN = [
     ("fedavg", SITES),
     ("fedavg", {**SITES, "data.partition": "natural", "regime.participation": 0.25}),
     ("fedavg", {**SITES, "data.partition": "dirichlet"}),
-    ("mine.py:Scaled", {**SITES, "algorithm.factor": 2, "backbone.name": "mine.py:Net"}),
     ("mine.py:ScaledGossip", {**SITES, "graph.name": "ring"}),
     ("fedavg", {**SITES, "metric.name": "sklearn.metrics:f1_score", "metric.average": "macro"}),
 ]
@@ -117,10 +116,18 @@ def test_the_commands_of_stored_baselines_give_their_ids(tmp_path):
         assert status_of(fields["command"], "--dry-run") == 0, fields["command"]
 
 
-@pytest.mark.usefixtures("project")
+@pytest.mark.usefixtures("project", "only_checks")
 @pytest.mark.parametrize(("method", "overrides"), OWN)
-def test_the_command_repeats_a_run_with_the_users_data_and_code(method, overrides):
-    first = fs.run(fs.preset(method, overrides=overrides), results="first")
+def test_the_command_of_a_run_with_the_users_data_gives_its_id(method, overrides):
+    fs.run(fs.preset(method, overrides=overrides), results="first")
+    command = shown("first/runs")["command"]
+    assert "--run-id" in command and status_of(command, "--dry-run") == 0, command
+
+
+@pytest.mark.usefixtures("project")
+def test_the_command_repeats_a_run_with_the_users_data_and_code():
+    overrides = {**SITES, "algorithm.factor": 2, "backbone.name": "mine.py:Net"}
+    first = fs.run(fs.preset("mine.py:Scaled", overrides=overrides), results="first")
     command = shown("first/runs")["command"]
     assert status_of(command, "--results", "again") == 0, command
     assert fs.load("again/runs")["loss"].tolist() == first.rounds["loss"].tolist()

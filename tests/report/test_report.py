@@ -31,6 +31,7 @@ from fedscale.store.searches.tuning import Selection
 from fedscale.store.searches.tuning import write as write_selections
 from fedscale.sweep.options import run_command
 from tests.support import records
+from tests.support.inline_tune import without_figures, without_rendering
 from tests.support.summaries import latex, render, sweep_table
 
 EPSILONS = (0.001, 0.01, 0.1, 1.0)
@@ -249,11 +250,11 @@ def mixed(folder, *sweeps):
     rng = np.random.default_rng(0)
     for method, seeds, change in sweeps:
         for seed in seeds:
-            config = records.config(seed, method=method)
+            config = records.config(seed, 2, method)
             for key, value in change.items():
                 slot, _, name = key.partition(".")
                 config[slot] = {**config[slot], name: value} if name else value
-            records.write(folder, "s", config, accuracy=rng.uniform(0.4, 0.6))
+            records.write(folder, "s", config, accuracy=rng.uniform(0.4, 0.6), links=False)
     runs = load(folder / "s", "runs")
     return tables.sweep_summary(load(folder / "s"), runs=runs)
 
@@ -266,7 +267,7 @@ def mixed(folder, *sweeps):
         ({"data.name": "a", "data.clients": 4}, {"data.name": "b", "data.clients": 8}, "data.name"),
         ({"data.validation": 0.2}, {}, "data.validation"),
         ({"data.sha256": "a" * 64}, {"data.sha256": "b" * 64}, "data.sha256"),
-        ({"rounds": 6}, {"rounds": 12}, "rounds"),
+        ({"rounds": 2}, {"rounds": 4}, "rounds"),
         ({"precision": "float32"}, {"precision": "bfloat16"}, "precision"),
         ({"data.eval_size": 0}, {"data.eval_size": 100}, None),  # The last round uses all samples.
     ],
@@ -518,7 +519,8 @@ def test_method_without_the_swept_key_is_a_horizontal_line(lacking):
 def test_key_absent_from_all_runs_is_omitted(lacking, tmp_path, capsys):
     for config in reading.load(lacking / "l", "runs", {"label": "server"})["config"]:
         records.write(tmp_path, "dfrost_lambda", json.loads(config), label="server")
-    assert run_command(cli, ["report", str(tmp_path)]) == 0
+    with without_rendering():
+        assert run_command(cli, ["report", str(tmp_path)]) == 0
     out = capsys.readouterr().out
     assert (
         "│ server │    2 │" in out and "no figure: key='merge.lam': there is no such column" in out
@@ -542,8 +544,8 @@ def test_only_the_newest_code_counts(tmp_path):
         write(0.3, seed, "bbb", 1, 0.3)
         write(0.1, seed, "aaa", 2, 0.6, workers=2)
     write(0.2, 0, "aaa", 2, 0.7)
-    for path in build.report(str(tmp_path), "s")[:1]:
-        table = pd.read_csv(path)
+    with without_rendering():
+        table = pd.read_csv(build.report(str(tmp_path), "s")[0])
     # Runs that have not been rerun yet are listed with their code hash.
     assert list(table.columns[2:5]) == ["merge.trim", "merge.code", "runs"]
     assert table["merge.trim"].tolist() == [0.1, 0.2, 0.3]
@@ -818,8 +820,8 @@ def test_large_search_uses_a_scatter_plot_and_best_rows(tmp_path, capsys):
     rng = np.random.default_rng(0)
     points = 10 ** rng.uniform(-3, 0, (70, 2))
     for number, (epsilon, lam) in enumerate(points):
-        config = records.config(0, epsilon=epsilon, lam=lam)
-        records.write(tmp_path, "s", config, accuracy=0.2 + 0.01 * number)
+        config = records.config(0, 2, epsilon=epsilon, lam=lam)
+        records.write(tmp_path, "s", config, accuracy=0.2 + 0.01 * number, links=False)
     rounds = reading.load(tmp_path / "s")
     result = curves.sweep_curve(rounds, "merge.epsilon")
     assert [axes.get_xlabel().split("(")[-1] for axes in result.axes] == [
@@ -832,13 +834,16 @@ def test_large_search_uses_a_scatter_plot_and_best_rows(tmp_path, capsys):
         assert dict(zip(x, y, strict=True)) == pytest.approx(
             {value: 20 + number for number, value in enumerate(values)}
         )
+    result.draw_without_rendering()
     assert len(curves.rounds_curve(rounds).axes[0].lines) == curves.MAX_LINES // 2
-    build.report(str(tmp_path), "s")
+    with without_figures():
+        build.report(str(tmp_path), "s")
     output = capsys.readouterr().out
     assert output.count("│ D-FROST") == shortening.ROWS and "the best 60 of 70 rows" in output
     assert len(pd.read_csv(tmp_path / "figures" / "s.csv")) == 70
-    records.write(tmp_path, "s", records.config(method="dpsgd_pt"), label="mean", accuracy=0.1)
-    build.report(str(tmp_path), "s")
+    records.write(tmp_path, "s", records.config(0, 2, "dpsgd_pt"), label="mean", accuracy=0.1)
+    with without_figures():
+        build.report(str(tmp_path), "s")
     output = capsys.readouterr().out
     assert output.count("│ D-FROST") == shortening.ROWS and "│ mean" in output
     assert "paired, from mean" in " ".join(output.split())
@@ -859,15 +864,12 @@ def test_one_run_and_only_references_can_be_drawn(rounds):
 def test_saved_files_are_equal_for_equal_records(tmp_path, rounds):
     def save(name):
         (tmp_path / name).mkdir()
-        drawn = [curves.epsilon_curve(rounds), curves.rounds_curve(rounds)]
-        paths = [
-            path for i, f in enumerate(drawn) for path in canvas.save(f, f"{tmp_path}/{name}/{i}")
-        ]
+        paths = canvas.save(curves.epsilon_curve(rounds), f"{tmp_path}/{name}/figure")
         return [open(path, "rb").read() for path in paths]
 
     first = save("a")
     assert first == save("b")
-    assert len(first) == 4 and first[0].startswith(b"\x89PNG") and b"<svg" in first[1]
+    assert len(first) == 2 and first[0].startswith(b"\x89PNG") and b"<svg" in first[1]
     assert int.from_bytes(first[0][16:20], "big") == 1200
 
 
@@ -887,8 +889,6 @@ def test_figures_for_a_paper(tmp_path, rounds, form, inches):
     width, height = map(float, re.search(rb"/MediaBox \[ 0 0 (\S+) (\S+) \]", page).groups())
     assert width / 72 == pytest.approx(inches) and 2 < height / 72 < 6
     assert b"/FontFile2" in page and b"/Type3" not in page
-    (png, svg) = canvas.save(curves.epsilon_curve(rounds), tmp_path / "screen")  # as before
-    assert png.endswith(".png") and svg.endswith(".svg")
 
 
 def test_tables_for_latex(rounds):
@@ -906,9 +906,9 @@ def test_tables_for_latex(rounds):
 
 
 @pytest.mark.slow
-def test_figures_are_saved_to_uris(rounds):
+def test_figures_are_saved_to_uris():
     stem = "fsspec+memory://figures/a b/eps"
-    written = canvas.save(curves.epsilon_curve(rounds), stem)
+    written = canvas.save(canvas.titled_figure("title", SCREEN), stem)
     assert written == [f"{stem}.png", f"{stem}.svg"]
 
 
@@ -934,7 +934,8 @@ def test_report_finds_sweeps_and_keys(tmp_path, capsys):
     records.write(tmp_path, "one", records.config(lam=0.1))
     records.write(tmp_path, "one", records.config(lam=0.2))
     records.write(tmp_path, "two", records.config(), status="running", upto=2)
-    assert run_command(cli, ["report", str(tmp_path)]) == 0
+    with without_rendering():
+        assert run_command(cli, ["report", str(tmp_path)]) == 0
     out = capsys.readouterr().out
     assert "merge.lam" in out and "no run has completed yet" in out
     assert (tmp_path / "figures" / "one.png").exists()

@@ -11,6 +11,7 @@ from fedscale.store.parquet import store
 from fedscale.store.searches import baselines
 from tests.report.test_export import body, report, write
 from tests.support import records
+from tests.support.inline_tune import without_rendering
 
 
 def write_until(root, method, seed, status, reached, score, **settings):
@@ -66,7 +67,8 @@ def test_an_export_marks_the_unfinished_runs_at_a_round(results):
         "| FedAdam | diverged | diverged |",
         "| SCAFFOLD | – | 10.0 (n=1) (unfinished) |",
     ]
-    comparison.save()
+    with without_rendering():
+        comparison.save()
     marks = pd.read_csv(results / "paper/s.csv")["accuracy@2_unfinished"]
     assert marks.tolist() == [False, True, False, True]
 
@@ -92,7 +94,8 @@ def test_a_seed_counts_at_a_round_once_all_its_folds_have_reached_it(tmp_path, c
     for seed, fold, status, reached in runs:
         folds = {"data.folds": 2, "data.fold": fold}
         write_until(tmp_path, "fedavg", seed, status, reached, 0.1 + fold / 10 + seed, **folds)
-    assert report(tmp_path, "--at 2") == 0
+    with without_rendering():
+        assert report(tmp_path, "--at 2") == 0
     assert "30.0 (1 unfinished)" in capsys.readouterr().out
     assert fs.compare(tmp_path, at=2).to_frame()["accuracy@2"].tolist() == pytest.approx([30])
 

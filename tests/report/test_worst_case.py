@@ -29,7 +29,7 @@ def worst(folder, rows, named=False, diverged=()):
                 "attack": {"name": attack, "scale": scale},
                 "case": f"{attack} {scale}" * named,
             }
-            records.write(folder, "s", config, accuracy=accuracy + 0.02 * seed)
+            records.write(folder, "s", config, accuracy=accuracy + 0.02 * seed, links=False)
     rounds, runs = fs.load(folder / "s"), fs.load(folder / "s", "runs")
     for table in (rounds, runs):
         table.loc[table["attack.scale"].isin(diverged) & (table["seed"] == 1), "status"] = (
@@ -48,14 +48,6 @@ def test_each_rule_has_its_own_worst_strength(tmp_path, named):
     expected = {("krum", "ipm", 0.1): 0.11, ("mean", "ipm", 2.0): 0.31, ("mean", "alie", 1.5): 0.51}
     assert table["accuracy"].to_dict() == pytest.approx(expected)
     assert table["difference"].isna().all()
-
-
-@pytest.mark.slow
-def test_the_html_report_has_the_worst_strengths(tmp_path):
-    worst(tmp_path, ACCURACY)
-    table = html_report.sweep_data(tmp_path / "s", "s")["worst_case"]
-    rows = [" ".join(cell["text"] for cell in row) for row in table["rows"]]
-    assert len(rows) == 3 and any("krum" in row and "11.0" in row for row in rows)
 
 
 @pytest.mark.slow
@@ -98,4 +90,4 @@ def test_the_html_report_chooses_the_worst_strengths_by_the_saved_objective(tmp_
     objective.save(tmp_path / "s", "accuracy:min")
     table = html_report.sweep_data(tmp_path / "s", "s")["worst_case"]
     rows = [" ".join(cell["text"] for cell in row) for row in table["rows"]]
-    assert any("krum" in row and "61.0" in row for row in rows)
+    assert len(rows) == 3 and any("krum" in row and "61.0" in row for row in rows)
