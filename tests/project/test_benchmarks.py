@@ -32,7 +32,7 @@ def assert_section_passes(gpu, name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("model", ["nano", "dinov2_56", "distilgpt2"])
+@pytest.mark.parametrize("model", ["nano", "dinov2_224", "distilgpt2"])
 def test_gpu_benchmark_times_training_steps(gpu, model):
     assert_section_passes(gpu, model)
 

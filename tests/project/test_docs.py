@@ -4,11 +4,9 @@ test_published.py checks the commands in docs/results/, and test_guide.py runs t
 """
 
 import json
-import os
 import re
 import runpy
 import shlex
-import subprocess
 import sys
 from pathlib import Path
 
@@ -19,9 +17,11 @@ from sklearn.datasets import load_wine
 
 import fedscale
 from fedscale.cli.main import cli
+from fedscale.config.methods import SCALES
 from fedscale.store.parquet import packs
 from fedscale.sweep.options import run_command
 from tests.support import languages, records
+from tests.support.inline_tune import without_rendering
 
 ROOT = Path(__file__).parents[2]
 PATHS = [
@@ -97,7 +97,7 @@ def example_folder(tmp_path_factory):
     for seed in range(3):
         for graph in ("ring", "complete"):
             for method in ("dfrost", "davg_adam_pt"):
-                config = records.config(seed, 24, method, graph=graph)
+                config = records.config(seed, 4, method, graph=graph)
                 accuracy = rng.uniform(0.4, 0.6)
                 records.write(folder / "results", "dfrost_eps", config, accuracy=accuracy)
         for method in ("fedavg", "fedadam", "dpsgd"):
@@ -156,7 +156,8 @@ def test_documented_command_is_accepted(page, line, reader, monkeypatch, capsys)
             runpy.run_path(words[0], run_name="__main__")
         status = exit_info.value.code
     else:
-        status = run_command(cli, words)
+        with without_rendering():
+            status = run_command(cli, words)
     output = capsys.readouterr()
     assert not status, (page, output.err)
 
@@ -194,25 +195,36 @@ CODE = {
 }
 
 
+def forget_modules(folder):
+    """Give the next program the files as they are now, as a new process would have them."""
+    for name, module in list(sys.modules.items()):
+        if Path(str(getattr(module, "__dict__", {}).get("__file__"))).parent == folder:
+            del sys.modules[name]
+
+
+@pytest.fixture
+def tiny_offline_scale(monkeypatch):
+    for scales in SCALES.values():
+        offline = scales["offline"]
+        data = offline["data"].model_copy(update={"train_size": 40, "test_size": 10})
+        for key, value in {"data": data, "rounds": 1, "eval_every": 1}.items():
+            monkeypatch.setitem(offline, key, value)
+
+
 @pytest.mark.slow
+@pytest.mark.usefixtures("cache", "without_ray", "tiny_offline_scale")
 @pytest.mark.parametrize("page", [page for page, blocks in CODE.items() if blocks])
-def test_documented_python_runs(page, reader, monkeypatch):
-    """Run a page's blocks in order in one process, with tiny datasets and one round."""
-    script = f"""
-import sys
-sys.path.insert(0, {str(ROOT)!r})
-from fedscale.config.methods import SCALES
-for scales in SCALES.values():
-    data = scales["offline"]["data"].model_copy(update={{"train_size": 40, "test_size": 10}})
-    scales["offline"] |= {{"data": data, "rounds": 1, "eval_every": 1}}
-from net import make
-"""
-    code = "\n".join(CODE[page])
-    env = {**os.environ, "RAY_ADDRESS": "local"}  # do not join another test's cluster
-    result = subprocess.run(
-        [sys.executable, "-c", script + code], capture_output=True, text=True, cwd=reader, env=env
-    )
-    assert result.returncode == 0, result.stderr[-2000:]
+def test_documented_python_runs(page, reader, monkeypatch, tmp_path):
+    """Run a page's blocks in order as one script."""
+    script = tmp_path / "page.py"
+    script.write_text("\n".join(CODE[page]))
+    monkeypatch.syspath_prepend(reader)
+    for path in reader.glob("*.py"):  # Other tests import modules of the same names.
+        monkeypatch.delitem(sys.modules, path.stem, raising=False)
+    try:
+        runpy.run_path(str(script), run_name="__main__")
+    finally:
+        forget_modules(reader)
 
 
 @pytest.mark.slow

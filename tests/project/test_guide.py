@@ -13,18 +13,26 @@ import pytest
 from fedscale.cli.main import cli
 from fedscale.sweep.estimates import duration
 from fedscale.sweep.options import run_command
-from tests.project.test_docs import commands
+from tests.project.test_docs import commands, forget_modules
 
 GUIDE = Path(__file__).parents[2] / "docs/guide"
 PAGES = ("first-sweep", "method", "gossip", "data", "pytorch", "compare", "paper", "clusters")
-SHORTENED = {"--tune 12 --name": "--tune 2 rounds=2 --name", "rounds=10 graph": "rounds=1 graph"}
+SHORTENED = {
+    "--tune 12 --name": "--tune 2 rounds=2 --name",
+    "rounds=10 graph": "--seeds 0 rounds=1 graph",
+    '"rounds": 6,': '"rounds": 2,',
+}
 WORD = r"[a-zA-Z][a-zA-Z.]{3,}"
 SCORE = r"(\d+\.\d) [±%]"
 
 
-def run(line):
+def shortened(source):
     for text, shorter in SHORTENED.items():
-        line = line.replace(text, shorter)
+        source = source.replace(text, shorter)
+    return source
+
+
+def run(line):
     program, *words = shlex.split(line)
     if program == "python":
         runpy.run_path(words[0])
@@ -49,13 +57,6 @@ def check_output(shown, printed, is_shortened):
         assert printed_score == pytest.approx(score, abs=1), row
 
 
-def forget_modules(folder):
-    """Give the next command the files as they are now, as a new process would have them."""
-    for name, module in list(sys.modules.items()):
-        if Path(str(getattr(module, "__dict__", {}).get("__file__"))).parent == folder:
-            del sys.modules[name]
-
-
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("pdflatex"), reason="needs TeX Live; see .ci/run")
 def test_the_guide_ends_with_a_pdf(cache, without_ray, monkeypatch, capsys, tmp_path):
@@ -68,12 +69,12 @@ def test_the_guide_ends_with_a_pdf(cache, without_ray, monkeypatch, capsys, tmp_
         monkeypatch.chdir(tmp_path)
         for section in (GUIDE / f"{page}.md").read_text().split("\n## "):
             for name, code in re.findall(r"```python\n# (\w+\.py)\n(.*?)```", section, re.S):
-                Path(name).write_text(code)
+                Path(name).write_text(shortened(code))
             for line in commands(section):
                 if line.startswith("cd "):
                     monkeypatch.chdir(line.removeprefix("cd "))
                 else:
-                    run(line)
+                    run(shortened(line))
             printed = capsys.readouterr().out
             for shown in re.findall(r"```text\n(.*?)```", section, re.S):
                 check_output(shown, printed, is_shortened=any(map(section.count, SHORTENED)))

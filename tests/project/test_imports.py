@@ -1,5 +1,6 @@
 """Commands do not import large libraries that they do not use."""
 
+import re
 import subprocess
 import sys
 
@@ -13,12 +14,13 @@ UNUSED_IN_TRAINING = {"torch._dynamo", "sympy", "torchvision", "timm", "scipy", 
 TINY = "data.name=synthetic backbone.name=linear data.clients=2 data.synthetic_samples=50 rounds=1"
 
 
-def imported_by(program, folder):
-    """Return the modules that a new process holds after running `program`."""
-    code = f"import sys\nfolder = sys.argv[1]\n{program}\nprint(*sys.modules)"
+def imported_by(programs, folder):
+    """Run programs in one new process, and return the modules that it holds after each."""
+    steps = (f"{program}\nprint('\\nmodules:', *sys.modules)" for program in programs)
+    code = "\n".join(["import sys", "folder = sys.argv[1]", *steps])
     done = subprocess.run([sys.executable, "-c", code, folder], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
-    return set(done.stdout.splitlines()[-1].split())
+    return [set(line.split()) for line in re.findall(r"^modules:(.*)", done.stdout, re.M)]
 
 
 def command(words):
@@ -33,26 +35,29 @@ def results(tmp_path_factory):
 
 
 def test_loading_a_table_imports_no_components(results):
-    modules = imported_by("import fedscale as fs\nfs.load(folder)", results)
+    (modules,) = imported_by(["import fedscale as fs\nfs.load(folder)"], results)
     assert "pandas" in modules
     assert not modules & {"fedscale.config", "scipy", *TRAINING, *PLOTTING}
 
 
+READING_COMMANDS = {
+    command("['--help']"): {"pandas", "scipy", *TRAINING, *PLOTTING},
+    "import fedscale as fs\nfs.load(folder, 'final')": {"scipy", *TRAINING, *PLOTTING},
+    command("['watch', folder, '--once']"): {"scipy", *TRAINING, *PLOTTING},
+    command("['report', folder, '--html']"): {"matplotlib", *TRAINING},
+}
+TRAINING_COMMANDS = {
+    command(f"'run fedavg {TINY}'.split()"): {"ray", *UNUSED_IN_TRAINING},
+    "import fedscale.sweep.trial, fedscale.engine.worker": {"optuna", *UNUSED_IN_TRAINING},
+}
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("program", "unused"),
-    [
-        ("import fedscale as fs\nfs.load(folder, 'final')", {"scipy", *TRAINING, *PLOTTING}),
-        (command("['report', folder, '--html']"), {"matplotlib", *TRAINING}),
-        (command("['watch', folder, '--once']"), {"scipy", *TRAINING, *PLOTTING}),
-        (command("['--help']"), {"pandas", "scipy", *TRAINING, *PLOTTING}),
-        (command(f"'run fedavg {TINY}'.split()"), {"ray", *UNUSED_IN_TRAINING}),
-        ("import fedscale.sweep.trial, fedscale.engine.worker", {"optuna", *UNUSED_IN_TRAINING}),
-    ],
-    ids=["final", "html", "watch", "help", "run", "trial"],
-)
-def test_a_command_imports_only_what_it_uses(program, unused, results):
-    assert not imported_by(program, results) & unused
+@pytest.mark.parametrize("unused", [READING_COMMANDS, TRAINING_COMMANDS], ids=["read", "train"])
+def test_a_command_imports_only_what_it_uses(unused, results):
+    """The commands share a process, so the one that needs the fewest libraries comes first."""
+    for program, modules in zip(unused, imported_by(unused, results), strict=True):
+        assert not modules & unused[program], program
 
 
 @pytest.mark.slow

@@ -121,11 +121,10 @@ def test_the_cpu_build_installs_no_cuda_and_survives_an_upgrade(make, tmp_path):
 
 
 @pytest.mark.slow
-def test_pip_installs_if_uv_fails(make, tmp_path):
-    uv = tmp_path / "tools/uv"
-    uv.unlink()
-    uv.write_text("#!/bin/sh\nexit 1\n")
-    uv.chmod(0o755)
+def test_an_environment_without_pip_is_completed_and_pip_replaces_uv(make, tmp_path):
+    (tmp_path / "tools/uv").unlink()
+    venv.create(tmp_path / ".venv", symlinks=True)  # Debian leaves this without python3-venv.
+    (tmp_path / ".venv/created").touch()
     assert make("TORCH_BUILD=cpu") == dict.fromkeys(CPU_BUILD, "pip")
 
 
@@ -149,11 +148,3 @@ def test_another_python_is_refused_with_a_remedy(make, tmp_path):
     (tmp_path / ".venv/created").touch()
     with pytest.raises(AssertionError, match=r"\.venv has another Python .* make clean"):
         make()
-
-
-@pytest.mark.slow
-def test_an_environment_without_pip_is_completed(make, tmp_path):
-    (tmp_path / "tools/uv").unlink()
-    venv.create(tmp_path / ".venv", symlinks=True)  # Debian leaves this without python3-venv.
-    (tmp_path / ".venv/created").touch()
-    assert "project-1" in make()

@@ -21,7 +21,6 @@ ROOT = Path(__file__).parents[2]
 BLOCKS = re.findall(r"```python\n(.*?)```", (ROOT / "docs/reference/records.md").read_text(), re.S)
 ADDED_VALUES = {
     "dfrost_eps": 0.03,
-    "fedopal_mu": 2.0,
     "ssdfl_taua": 2,
 }
 
@@ -142,8 +141,7 @@ def test_the_grid_of_periods_has_the_tables_means(made_up_scores):
 
 
 @pytest.mark.usefixtures("without_ray")
-def test_tuned_settings_do_not_divide_a_configuration(monkeypatch):
-    monkeypatch.setattr("fedscale.report.dispatch.report_of", lambda *_: lambda *_: [])
+def test_tuned_settings_do_not_divide_a_configuration():
     keys = {"data.name": "synthetic", "data.clients": 2, "backbone.name": "linear", "rounds": 1}
     fs.Sweep("fedavg", name="tuned", seeds=3, tune=2, tuner="tpe", tune_repeats=3, **keys).run()
     final = fs.load("results/tuned", "final", short=True)

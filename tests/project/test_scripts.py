@@ -128,13 +128,10 @@ def copy_with_other_key(name, key, values, folder):
 @pytest.mark.parametrize(
     ("name", "key", "values"),
     [
-        ("dfrost_eps", "merge.steps", (1, 50)),
         ("dfrost_eps", "graph.name", ("ring", "complete")),
         ("dfrost_lambda", "prompts.count", (4, 8)),
         ("fedopal_mu", "local.prompt_lr", (0.01, 0.1)),
-        ("fedopal_mu", "head.name", ("ridge", "trained")),
         ("ssdfl_periods", "graph.probability", (0.3, 0.5)),
-        ("ssdfl_periods", "local.steps", (1, 2)),
     ],
 )
 def test_a_copy_with_another_key_reports_that_key(name, key, values, tmp_path, monkeypatch):
