@@ -27,8 +27,8 @@ def assert_same_run(config, algorithm, tolerance=2e-4):
 )
 def test_prompt_tuning_and_its_aggregation_rules(method, algorithm):
     keys = {"data.clients": 4, "data.train_size": 12, "data.test_size": 10, "graph.degree": 2}
-    keys |= {"rounds": 2, "local.epochs": 1, "precision": "float32", "optimizer.name": "sgd"}
-    keys |= {"local.lr": 0.01, "local.prompt_lr": 0.1, "cpus_per_worker": 1}
+    keys |= {"rounds": 2, "local.steps": 2, "precision": "float32", "optimizer.name": "sgd"}
+    keys |= {"local.epochs": 1, "local.lr": 0.01, "local.prompt_lr": 0.1, "cpus_per_worker": 1}
     keys |= {"merge.loops": 3} if method == "pfpt_dec" else {}
     assert_same_run(fs.preset(method, "offline", keys), algorithm())
 
@@ -47,8 +47,7 @@ def test_regression():
 
 
 @pytest.mark.slow_except("True-lora")
-@pytest.mark.parametrize("train", ["lora", "prompts", "all"])
-@pytest.mark.parametrize("causal", [True, False])
+@pytest.mark.parametrize(("causal", "train"), [(True, "lora"), (False, "prompts"), (False, "all")])
 def test_language_models(causal, train, cache):
     dropout = (
         ("attn_pdrop", "embd_pdrop", "resid_pdrop")

@@ -19,6 +19,7 @@ from fedscale.engine.problems import load_problem
 from tests.algorithms.examples import OwnLoop, network
 from tests.support import tabular
 from tests.support.fake_gpu import simulated_gpu
+from tests.support.resuming import whole_and_resumed
 from tests.support.tiny_run import finish, same, untimed
 
 RING = {"method": "dpsgd", "graph.name": "ring"}
@@ -228,6 +229,7 @@ CASES = {
 @pytest.mark.parametrize("case", CASES)
 def test_results_and_costs_equal_those_without_fast_paths(case, paths):
     algorithm, keys = CASES[case]
+    keys = {"local.epochs": 1} | keys
     expected = trained(algorithm, fast_paths=False, **keys)
     assert not paths
     assert_same_results(trained(algorithm, **keys), expected)
@@ -241,17 +243,16 @@ def test_results_survive_a_restart_and_a_second_worker(keys, tmp_path, monkeypat
         return (smoothed, stateful, torch_noise)[client.round - 1](client, outputs, y)
 
     monkeypatch.setitem(batched_training.ALGORITHM_GROUP_BYTES, "cpu", 2000)  # several groups
-    run = config(with_loss(loss), rounds=3, eval_every=1, **keys)
-    whole = finish(tabular.start(run))
-    tabular.start(run, tmp_path).advance()
-    resumed = tabular.start(run, tmp_path, resume=True)
-    assert resumed.committed == 1 and same(finish(resumed).payload(), whole.payload())
+    run = config(with_loss(loss), rounds=3, eval_every=1, **keys, **{"local.epochs": 1})
+    whole, resumed = whole_and_resumed(run, tmp_path)
+    assert same(resumed.payload(), whole.payload())
     assert_same_results(finish(tabular.start(run.replace({"workers": 2}))), whole)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("keys", [{}, LIVE], ids=["server", "live"])
 def test_a_loss_is_batched_on_a_gpu(keys, paths):
+    keys = keys | {"local.steps": 2}
     with simulated_gpu():
         assert fs.run(config(FedLC(), **keys)).summary["device"] == "simulated"
     assert "batched" in paths

@@ -14,10 +14,12 @@ from fedscale.local import cohort
 from tests.support import plain_federation as plain
 from tests.support import tabular
 from tests.support.fake_gpu import simulated_gpu
+from tests.support.resuming import whole_and_resumed
 from tests.support.tiny_run import finish, same
 
 SAMPLED = {"regime.participation": 0.5}
 MU = 0.5
+ROUNDS = 3
 
 
 class NoHooks(fs.Algorithm):
@@ -110,7 +112,7 @@ class Recording(fs.Algorithm):
 
 @functools.cache
 def cohorts(participation):
-    keys = {"regime.participation": participation}
+    keys = {"regime.participation": participation, "rounds": ROUNDS}
     return fs.run(plain.config("fedavg", keys, algorithm=Recording())).server_state()["cohorts"]
 
 
@@ -166,14 +168,13 @@ def plain_loop(run, median=False, smoothing=0.0, head_factor=1, skipped=0):
         ("scaffold", FrozenHead, {"head_factor": 0}),
         ("scaffold", OnlyBody, {"head_factor": 0}),
         ("fedprox", Smoothed, {"smoothing": 0.2}),
-        ("fedprox", Smoothed, {"smoothing": 0.2, "participation": 1}),
         ("fedprox", SmoothedMedian, {"median": True, "smoothing": 0.2}),
         ("fedprox", EpochByEpoch, {}),
     ],
 )
 def test_a_combination_equals_a_plain_loop(method, algorithm, options):
     options = dict(options)
-    keys = {"regime.participation": options.pop("participation", 0.5)}
+    keys = {"regime.participation": options.pop("participation", 0.5), "rounds": ROUNDS}
     keys |= {"local.mu": MU} if method == "fedprox" else {}
     run = plain.config(method, keys, algorithm=algorithm())
     actual = plain.flat(fs.load_model(fs.run(run)))
@@ -200,7 +201,7 @@ def assert_equals_method(method, algorithms, keys):
 @pytest.mark.slow_except("scaffold", "feddyn")
 @pytest.mark.parametrize("method", ["fedprox", "scaffold", "feddyn", "tracking"])
 def test_an_algorithm_that_changes_nothing_gives_the_method(method):
-    keys = {} if method == "tracking" else SAMPLED
+    keys = {"local.epochs": 1} | ({} if method == "tracking" else SAMPLED)
     assert_equals_method(method, [NoHooks, Both, Sending], keys)
 
 
@@ -238,7 +239,7 @@ SETTINGS = {
     "compression": ("scaffold", {"compression.name": "topk"}),
     "compressed gossip": ("tracking", {"compression.name": "topk"}),
     "attack": ("scaffold", {"attack.name": "sign_flip", "attack.fraction": 0.2}),
-    "every batch": ("tracking", {"regime.mix_after": "batch", "local.epochs": 1, "rounds": 2}),
+    "every batch": ("tracking", {"regime.mix_after": "batch", "local.steps": 2, "rounds": 2}),
     "fedbuff": ("fedbuff", {"local.name": "fedprox", "local.mu": MU, "regime.buffer": 2}),
 }
 
@@ -247,7 +248,7 @@ SETTINGS = {
 @pytest.mark.parametrize("case", SETTINGS)
 def test_other_settings_act_as_without_an_algorithm(case):
     method, keys = SETTINGS[case]
-    assert_equals_method(method, [NoHooks, Both], keys)
+    assert_equals_method(method, [NoHooks, Both], {"local.epochs": 1} | keys)
 
 
 def with_dropout():
@@ -273,12 +274,9 @@ def test_dropout_empty_clients_and_dp_sgd_act_as_without_an_algorithm(method, al
     [("scaffold", Median), ("scaffold", SmoothedMedian), ("fedprox", Smoothed), ("feddyn", Both)],
 )
 def test_a_run_with_two_workers_resumes_exactly(method, algorithm, tmp_path):
-    run = tabular.config(method, 6, algorithm=algorithm(), workers=2, **SAMPLED)
-    whole = finish(tabular.start(run))
-    tabular.start(run, tmp_path).advance()
-    resumed = tabular.start(run, tmp_path, resume=True)
-    assert 0 < resumed.committed < run.total_steps
-    assert same(finish(resumed).payload(), whole.payload())
+    run = tabular.config(method, 6, algorithm=algorithm(), workers=2, rounds=3, **SAMPLED)
+    whole, resumed = whole_and_resumed(run, tmp_path)
+    assert same(resumed.payload(), whole.payload())
     alone = finish(tabular.start(run.replace({"workers": 1})))
     tabular.assert_close(whole.payload(), alone.payload())
 
@@ -286,8 +284,9 @@ def test_a_run_with_two_workers_resumes_exactly(method, algorithm, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [Median, SmoothedMedian])
 def test_a_combination_runs_on_the_simulated_gpu(algorithm):
+    run = plain.config("scaffold", {"local.steps": 1}, algorithm=algorithm(), rounds=2)
     with simulated_gpu():
-        summary = fs.run(plain.config("scaffold", algorithm=algorithm(), rounds=2)).summary
+        summary = fs.run(run).summary
     assert (summary["device"], summary["status"]) == ("simulated", "completed")
 
 

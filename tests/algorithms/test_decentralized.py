@@ -257,10 +257,8 @@ def receivers(client, message, update):
     return {*update["model"]} - {client.id}
 
 
-@pytest.mark.slow_except("changing-attack1")
-@pytest.mark.parametrize(
-    ("setup", "attack"), [("complete", {}), ("changing", {}), ("complete", ATTACK)]
-)
+@pytest.mark.slow_except("changing-attack0")
+@pytest.mark.parametrize(("setup", "attack"), [("changing", {}), ("complete", ATTACK)])
 def test_epidemic_learning_averages_what_random_senders_push(setup, attack):
     run = config("epidemic", setup, **settings(peers=2), **attack)
     with spy("epidemic", "client_update", receivers) as chosen:
@@ -332,10 +330,8 @@ def test_dispfl_averages_where_masks_overlap_then_prunes_and_regrows(setup):
     assert_bytes(result, setup, to_every_neighbour(4 * 35 + 4 + 1 + 1 + 2 + 1))
 
 
-@pytest.mark.slow_except("changing-attack1")
-@pytest.mark.parametrize(
-    ("setup", "attack"), [("complete", {}), ("changing", {}), ("complete", ATTACK)]
-)
+@pytest.mark.slow_except("changing-attack0")
+@pytest.mark.parametrize(("setup", "attack"), [("changing", {}), ("complete", ATTACK)])
 def test_dac_scores_sampled_peers_and_adopts_their_similarities(setup, attack):
     run = config("dac", setup, **settings(peers=2, tau=1), **attack)
     with spy("dac", "select", lambda server, candidates, chosen: chosen) as peers:

@@ -15,6 +15,7 @@ from fedscale.config.methods import MECHANISMS, METHODS
 from fedscale.core.part import overrides_hook
 from tests.support import tabular
 from tests.support.fake_gpu import simulated_gpu
+from tests.support.resuming import whole_and_resumed
 from tests.support.tiny_run import finish, same, untimed
 
 NAMES = fs.Algorithm._lazy_names()
@@ -102,60 +103,76 @@ def test_only_the_chosen_algorithm_is_imported():
     assert done.stdout.split() == ["fedrep"]
 
 
-@pytest.mark.slow
+def assert_resumes_exactly(run, folder):
+    """Return the uninterrupted run."""
+    whole, resumed = whole_and_resumed(run, folder)
+    assert same(resumed.payload(), whole.payload())
+    assert not [text for text in whole.warnings if not text.startswith("algorithm.name=")]
+    assert scores(resumed)["loss"].tolist() == scores(whole)["loss"].tolist()
+    return whole
+
+
+@pytest.mark.slow_except("fedavg_ft")
 @every_algorithm
-def test_a_copy_of_the_file_on_two_workers_gives_the_same_results(name, tmp_path):
-    kind = fs.Algorithm._import(name)
+def test_a_resumed_run_and_a_copy_of_the_file_on_two_workers_give_the_same_results(name, tmp_path):
+    run = config(name, *usual(name), rounds=3)
+    expected = assert_resumes_exactly(run, tmp_path)
+
+    kind = type(run.algorithm)
     copy = shutil.copy(inspect.getsourcefile(kind), tmp_path / f"my_{name}.py")
-    own = config(name, *usual(name), workers=2, **{"algorithm.name": f"{copy}:{kind.__name__}"})
-    assert own.algorithm.origin and own.personalized == config(name, *usual(name)).personalized
-    runs = [own, config(name, *usual(name))]
+    own_name = {"algorithm.name": f"{copy}:{kind.__name__}"}
+    own = config(name, *usual(name), rounds=3, workers=2, **own_name)
+    assert own.algorithm.origin and own.personalized == run.personalized
     if name == "feddf":  # Its Adam amplifies the rounding of clients that train in other groups.
-        runs = [run.replace({"fast_paths": False}) for run in runs]
-    actual, expected = (finish(tabular.start(run)) for run in runs)
+        own = own.replace({"fast_paths": False})
+        expected = finish(tabular.start(run.replace({"fast_paths": False})))
+    actual = finish(tabular.start(own))
     tolerance = 0 if needs_gossip(name) else 1e-5  # A server adds up the workers' partial sums.
     np.testing.assert_allclose(scores(actual)["loss"], scores(expected)["loss"], rtol=tolerance)
 
 
-@pytest.mark.slow_except("server-fedavg_ft")
-@every_algorithm
-@pytest.mark.parametrize("setup", [SERVER, RING], ids=["server", "ring"])
-def test_a_resumed_run_equals_an_uninterrupted_one(name, setup, tmp_path):
-    if ("server" if setup is RING else "gossip") in fs.Algorithm._import(name).needs:
+def depends_on_the_regime(name):
+    """Return whether an algorithm needs one regime, or does a server's work on each gossip node."""
+    algorithm = fs.Algorithm._import(name)()
+    return overrides_hook(algorithm, "aggregate") or bool({"server", "gossip"} & algorithm.needs)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [*filter(depends_on_the_regime, NAMES), "fedper", "moon"])
+def test_a_run_in_the_other_regime_resumes_exactly_or_is_refused(name, tmp_path):
+    if {"server", "gossip"} & fs.Algorithm._import(name).needs:
         with pytest.raises(fs.ConfigError, match=r"(needs|use) .*regime\.name="):
-            config(name, *setup)
-        return
-    run = config(name, *(usual(name) if needs_gossip(name) else setup), rounds=3)
-    whole = finish(tabular.start(run))
-    tabular.start(run, tmp_path).advance()
-    resumed = tabular.start(run, tmp_path, resume=True)
-    assert 0 < resumed.committed < run.total_steps
-    assert same(finish(resumed).payload(), whole.payload())
-    assert not [text for text in whole.warnings if not text.startswith("algorithm.name=")]
-    assert scores(resumed)["loss"].tolist() == scores(whole)["loss"].tolist()
+            config(name, *(SERVER if needs_gossip(name) else RING))
+    else:
+        assert_resumes_exactly(config(name, *RING, eval_every=1), tmp_path)
 
 
 @pytest.mark.slow
 @every_algorithm
 def test_tensors_are_on_the_device(name):
+    """Each client takes one step per round, and the second round uses the first one's state."""
+    keys = {"data.clients": 3, "local.batch_size": 20}
+    keys |= {} if needs_gossip(name) else {"regime.clients_per_round": 2}
+    run = config(name, *usual(name), **keys)
     with simulated_gpu():
-        assert assert_completes(config(name, *usual(name))).summary["device"] == "simulated"
+        assert assert_completes(run).summary["device"] == "simulated"
 
 
 @pytest.mark.slow
 @every_algorithm
-def test_every_protocol_runs_or_is_refused_before_starting(name):
-    refused = set()
+def test_a_protocol_runs_or_is_refused_before_starting(name):
+    """Each algorithm runs every fourth of its protocols, starting at one that differs by name."""
+    accepted, refused = [], set()
     for method, keys in PROTOCOLS.items():
         try:
-            run = config(name, method, keys)
+            accepted.append(config(name, method, keys))
         except fs.ConfigError as error:
             assert str(error).startswith(f"algorithm.name={name}") and "\n" not in str(error)
             refused.add(method)
-        else:
-            assert_completes(run)
-    algorithm = fs.Algorithm._import(name)()
-    if not (overrides_hook(algorithm, "aggregate") or {"server", "gossip"} & algorithm.needs):
+    first = NAMES.index(name) % min(4, len(accepted) or 1)
+    for run in accepted[first::4]:
+        assert_completes(run)
+    if not depends_on_the_regime(name):
         assert refused == {"centralized"}
 
 

@@ -131,12 +131,13 @@ def assert_models(session, layers):
 @pytest.mark.parametrize("algorithm", [None, Plain(), Mixing()])
 def test_mixing_after_every_batch_equals_a_plain_loop(algorithm):
     keys = RING | BATCH | {"optimizer.momentum": 0.5, "local.decay": 0.5, "rounds": 2}
+    keys["local.epochs"] = 1
     session = tabular.start(tabular.config("dpsgd", algorithm=algorithm, **keys))
     first, data, matrix = setup(session)
     layers = [copy.deepcopy(first) for _ in data]
     optimizers = [torch.optim.SGD(each.parameters(), 0.1, momentum=0.5) for each in layers]
     sizes = [len(y) for _, y in data]
-    steps = 2 * -(-max(sizes) // 4)
+    steps = -(-max(sizes) // 4)
     assert min(sizes) + 4 < max(sizes)
     for round in (1, 2):
         batches = [
@@ -173,7 +174,7 @@ def test_mixing_after_every_batch_equals_a_plain_loop(algorithm):
     ],
 )
 def test_an_algorithm_mixes_after_every_batch_as_the_built_in_method_does(algorithm, keys):
-    keys = RING | BATCH | {"rounds": 2, "local.steps": 3} | keys
+    keys = RING | BATCH | {"rounds": 2, "local.steps": 2} | keys
     actual, expected = run("dpsgd", algorithm=algorithm, **keys), run("dpsgd", **keys)
     timed = ["sim_seconds"] * ("devices.name" in keys)
     assert_equivalent(actual, expected, "bytes_sent", "gradient_steps", *timed)
@@ -276,7 +277,7 @@ def test_transforms_act_on_the_exchange_that_has_a_model(keys):
         def select(self, server, candidates):
             return candidates
 
-    keys = keys | {"regime.participation": 1, "merge.name": "median", "rounds": 2}
+    keys = keys | {"clients": 6, "regime.participation": 1, "merge.name": "median", "rounds": 2}
     assert_equivalent(run("fedavg", algorithm=Everyone(), **keys), run("fedavg", **keys))
 
 
@@ -483,7 +484,8 @@ CASES = [
 @pytest.mark.slow
 @pytest.mark.parametrize("method, algorithm, keys", CASES)
 def test_results_depend_neither_on_workers_nor_on_a_restart(method, algorithm, keys, tmp_path):
-    keys = {"algorithm": algorithm, "backbone": network, "clients": 6, "rounds": 3} | keys
+    keys = {"algorithm": algorithm, "backbone": network, "clients": 6, "rounds": 2} | keys
+    keys["eval_every"] = 1
     keys["workers"] = 0 if algorithm else 2  # The rounding of batched training depends on workers.
     expected, config = run(method, **keys), tabular.config(method, **keys | {"workers": 2})
     first = tabular.start(config, tmp_path)
@@ -498,7 +500,8 @@ def test_results_depend_neither_on_workers_nor_on_a_restart(method, algorithm, k
 @pytest.mark.slow
 @pytest.mark.parametrize("method, algorithm, keys", CASES)
 def test_the_additions_run_on_the_simulated_gpu(method, algorithm, keys):
-    keys = {"algorithm": algorithm, "backbone": network, "clients": 6, "rounds": 1} | keys
+    keys = {"algorithm": algorithm, "backbone": network} | keys | {"clients": 5, "rounds": 1}
+    keys["local.epochs"] = 1
     with simulated_gpu():
         summary = fs.run(tabular.config(method, **keys)).summary
     assert (summary["device"], summary["status"]) == ("simulated", "completed")

@@ -24,14 +24,14 @@ def outcome(method, settings, score="accuracy_mean"):
     return summary[score], summary["warnings"]
 
 
-@pytest.mark.slow_except("remedy0")
-@pytest.mark.parametrize("remedy", [{"algorithm.clusters": 3}, {"regime.participation": 1}])
-def test_ifca_warns_if_it_uses_one_model(remedy):
+@pytest.mark.slow
+def test_ifca_warns_if_it_uses_one_model():
     settings = GROUPS | {"data.permute_labels": True, "algorithm.clusters": 2, "rounds": 8}
     _, warnings = outcome("ifca", settings)
     assert warnings.count("chose the same one of the 2 models") == 1
-    assert all(key in warnings for key in remedy)
-    assert "chose the same" not in outcome("ifca", settings | remedy)[1]
+    for key, value in {"algorithm.clusters": 3, "regime.participation": 1}.items():
+        assert key in warnings
+        assert "chose the same" not in outcome("ifca", settings | {key: value})[1]
 
 
 @pytest.mark.parametrize(

@@ -23,6 +23,7 @@ from tests.support.fake_gpu import simulated_gpu
 from tests.support.tiny_run import execute, finish, same
 
 KEYS = RING | BATCH | {"backbone": network, "local.steps": 3, "rounds": 2}
+ONE_ROUND = KEYS | {"clients": 3, "rounds": 1}
 MOMENTUM = {"optimizer.momentum": 0.5, "optimizer.weight_decay": 0.1, "local.decay": 0.5}
 COLUMNS = "loss bytes_sent bytes_downloaded gradient_steps gradient_samples trained_weights rho"
 
@@ -93,6 +94,7 @@ class GivenOptimizer(fs.Algorithm):
 def with_empty_client():
     (x, y), test = tabular.dataset(12)
     return {
+        "clients": 6,
         "data": ((x, y), test),
         "data.partition": "dirichlet",
         "data.alpha": 0.01,
@@ -103,10 +105,10 @@ def with_empty_client():
 CASES = {
     "plain": (Plain(), MOMENTUM | {"optimizer.max_grad_norm": 0.1}),
     "qg_dsgdm": ("qg_dsgdm", {"backbone": normalized, "workers": 2}),
-    "relaysgd": ("relaysgd", MOMENTUM | {"workers": 2}),
-    "aliasing": (Aliasing(), {}),
+    "relaysgd": ("relaysgd", MOMENTUM | {"workers": 2, "local.steps": 3, "clients": 6}),
+    "aliasing": (Aliasing(), {"local.steps": 3}),
     "aliasing-workers": (Aliasing(), {"workers": 3}),
-    "partial": (Partial(), {"regime.participation": 0.7}),
+    "partial": (Partial(), {"regime.participation": 0.7, "local.steps": 3}),
     "own-optimizer": (OwnLoop(), MOMENTUM),
     "given-optimizer": (GivenOptimizer(), MOMENTUM),
     "adam": (Mixing(), {"optimizer.name": "adam", "backbone": Tied}),
@@ -150,6 +152,7 @@ def test_live_nodes_equal_stored_ones(name, monkeypatch):
         if isinstance(algorithm, str)
         else ("dpsgd", keys | {"algorithm": algorithm})
     )
+    keys = {"clients": 4, "local.steps": 2} | keys
     live = run(method, **KEYS | keys)
     monkeypatch.setattr(live_nodes, "MEMORY_BUDGET", 0)
     stored = run(method, **KEYS | keys)
@@ -215,7 +218,7 @@ CHANGES = {
 
 @pytest.fixture(scope="module")
 def unchanged():
-    return model(run("dpsgd", algorithm=Plain(), **KEYS | {"rounds": 1}))
+    return model(run("dpsgd", algorithm=Plain(), **ONE_ROUND))
 
 
 @pytest.mark.slow_except("nothing", "layer")
@@ -232,10 +235,10 @@ def test_a_module_is_built_again_only_if_a_call_has_changed_it(name, unchanged, 
             change(client.model)
             return {"model": state}
 
-    session = tabular.start(tabular.config("dpsgd", algorithm=Changing(), **KEYS | {"rounds": 1}))
+    session = tabular.start(tabular.config("dpsgd", algorithm=Changing(), **ONE_ROUND))
     monkeypatch.setattr(Models, "copy", lambda *args: built.append(1) or copy(*args))
     assert same(model(finish(session)), unchanged)
-    assert len(built) == (18 if is_rebuilt else 6)
+    assert len(built) == (9 if is_rebuilt else 3)
 
 
 class Counting(nn.Linear):
@@ -261,7 +264,7 @@ def test_what_a_layer_keeps_in_an_attribute_does_not_last(kind):
             seen.add(float(client.model.calls[0]))
             return super().client_update(client, message)
 
-    session = run("dpsgd", algorithm=Watching(), **KEYS | {"backbone": lambda: Counting(kind)})
+    session = run("dpsgd", algorithm=Watching(), **ONE_ROUND | {"backbone": lambda: Counting(kind)})
     assert session.executor.has_live_nodes and len(seen) == 1
 
 

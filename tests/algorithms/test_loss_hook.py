@@ -21,6 +21,7 @@ from tests.support.fake_gpu import simulated_gpu
 EVERYONE = {"regime.participation": 1}
 SKEWED = EVERYONE | {"data.partition": "dirichlet", "data.alpha": 0.1, "local.batch_size": 4}
 MOMENTUM = {"optimizer.momentum": 0.9, "optimizer.weight_decay": 0.1}
+ADAMW = {"optimizer.name": "adamw", "local.lr": 0.001}
 
 
 def class_weights(client, outputs, y):
@@ -65,8 +66,10 @@ def torch_loop(loss):
 
 
 @pytest.mark.slow_except("class_weights-8", "skips_by_label-8")
-@pytest.mark.parametrize("width", [8, pytest.param(200, marks=pytest.mark.slow)])
-@pytest.mark.parametrize("loss", LOSSES)
+@pytest.mark.parametrize(
+    ("loss", "width"),
+    [*((loss, 8) for loss in LOSSES), (class_weights, 200), (skips_by_label, 200)],
+)
 def test_a_loss_gives_the_weights_of_torch_optim(loss, width):
     keys = SKEWED | MOMENTUM | {"backbone.width": width, "local.epochs": 1}
     actual, expected = (trained(method(loss), **keys) for method in (with_loss, torch_loop))
@@ -75,12 +78,20 @@ def test_a_loss_gives_the_weights_of_torch_optim(loss, width):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("keys", [LIVE, {"optimizer.name": "adamw", "local.lr": 0.001}], ids=str)
-@pytest.mark.parametrize("loss", LOSSES[:4])
+@pytest.mark.parametrize(
+    ("loss", "keys"),
+    [
+        (class_weights, ADAMW),
+        (skips_small_batches, LIVE),
+        (skips_by_label, ADAMW),
+        (skips_a_round, LIVE),
+    ],
+)
 def test_the_fallback_works_in_gossip_and_with_adam(loss, keys, monkeypatch):
     fallbacks = []
     monkeypatch.setattr(NeedsPlainLoopError, "__init__", lambda _, text: fallbacks.append(text))
-    keys = keys | {"local.steps": 0}  # A client's last batch, which may be small, must be reached.
+    # A client's last batch, which may be small, must be reached.
+    keys = keys | {"local.steps": 0, "local.epochs": 1}
     plain = trained(with_loss(loss), fast_paths=False, **SKEWED | keys)
     assert not fallbacks
     fast = trained(with_loss(loss), **SKEWED | keys)
@@ -188,8 +199,9 @@ def programs(base, setting):
     ids=["fedlc", "fedsam"],
 )
 def test_a_method_that_builds_on_a_built_in_one_trains_as_without_batching(bases, setting, name):
+    keys = {"local.epochs": 1, "regime.participation": 0.5}
     actual, expected = (
-        trained(programs(base, setting)[name](), **{"local.epochs": 1}).payload() for base in bases
+        trained(programs(base, setting)[name](), **keys).payload() for base in bases
     )
     tabular.assert_close(actual, expected, 2e-5)
 

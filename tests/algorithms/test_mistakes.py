@@ -127,6 +127,7 @@ class NotPersonal(Plain):
     ],
 )
 def test_a_run_with_misleading_results_gets_a_warning(algorithm, keys, warning):
+    keys = keys | {"rounds": 2}
     assert warning in fs.run(tabular.config(algorithm, **keys)).summary["warnings"]
     control = fs.run(tabular.config(Explicit, **keys)).summary["warnings"]
     if "backbone.batch_norm" in keys:  # These clients are tiny, whatever the algorithm.

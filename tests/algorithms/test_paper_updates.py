@@ -105,13 +105,18 @@ def predictions(models):
     return np.stack([logits(w, torch.tensor(PROBE).double()).numpy() for w in models])
 
 
+@cache
+def predictions_of_fedavg(setup):
+    return predictions(simulate(setup, fedavg))
+
+
 def assert_equal(setup, name, settings, *reference, **keys):
     """Check the model that each client is evaluated with, and that FedAvg's would fail."""
     keys |= {f"algorithm.{key}": value for key, value in (settings | {"name": name}).items()}
     result = fs.run(config(setup, **keys))
     actual = [fs.load_model(result, id, network)(PROBE).numpy() for id in range(CLIENTS)]
     np.testing.assert_allclose(actual, predictions(simulate(setup, *reference)), atol=2e-5)
-    assert name == "fedavg" or abs(actual - predictions(simulate(setup, fedavg))).max() > 2e-3
+    assert name == "fedavg" or abs(actual - predictions_of_fedavg(setup)).max() > 2e-3
     return result
 
 
@@ -178,19 +183,15 @@ def test_moon_contrasts_the_global_and_the_previous_features(setup):
     assert_equal(setup, "moon", {"mu": 2, "temperature": 0.2}, update)
 
 
-@pytest.mark.slow_except("server")
-@both
-def test_fedlc_subtracts_a_margin_per_class(setup):
+def test_fedlc_subtracts_a_margin_per_class():
     def update(c, w):
         margin = 2 * c.counts**-0.25  # Infinite for a missing class
         return sgd(w, c.batches, lambda w, x, y: cross_entropy(logits(w, x) - margin, y))
 
-    assert_equal(setup, "fedlc", {"tau": 2}, update)
+    assert_equal("server", "fedlc", {"tau": 2}, update)
 
 
-@pytest.mark.slow_except("server")
-@both
-def test_fedntd_distils_the_not_true_classes(setup):
+def test_fedntd_distils_the_not_true_classes():
     def update(c, received):
         def distilled(w, x, y):
             not_true = torch.arange(3) != y[:, None]
@@ -199,7 +200,7 @@ def test_fedntd_distils_the_not_true_classes(setup):
 
         return sgd(received, c.batches, distilled)
 
-    assert_equal(setup, "fedntd", {"beta": 5, "temperature": 2}, update)
+    assert_equal("server", "fedntd", {"beta": 5, "temperature": 2}, update)
 
 
 def with_private(mask):
@@ -235,26 +236,24 @@ def test_lg_fedavg_shares_only_the_head_after_a_fedavg_phase(setup):
     assert bytes_per_message(setup, result) == [4 * 53, 4 * 18, 4 * 18]
 
 
-@pytest.mark.slow_except("server")
-@both
-def test_fedrep_trains_the_head_and_then_the_body(setup):
+def test_fedrep_trains_the_head_and_then_the_body():
     def update(c, w):
         fitted = sgd(with_private(HEAD)(c, w), c.batches[:1] * 3, mask=HEAD)
         c.own = sgd(fitted, c.batches, mask=BODY)
         return BODY * c.own + HEAD * w
 
     settings = {"head_epochs": 3, "refit_before_eval": False}
-    assert_equal(setup, "fedrep", settings, update, with_private(HEAD))
+    assert_equal("server", "fedrep", settings, update, with_private(HEAD))
 
     def refitted(c, w):
         return sgd(with_private(HEAD)(c, w), c.batches[:1] * 10, mask=HEAD)
 
-    assert_equal(setup, "fedrep", {"head_epochs": 3, "refit_before_eval": True}, update, refitted)
+    assert_equal(
+        "server", "fedrep", {"head_epochs": 3, "refit_before_eval": True}, update, refitted
+    )
 
 
-@pytest.mark.slow_except("server")
-@both
-def test_fedrod_decouples_a_balanced_and_a_personal_head(setup):
+def test_fedrod_decouples_a_balanced_and_a_personal_head():
     def update(c, w):
         def balanced(w, x, y):
             weighted = c.counts**0.8 * logits(w, x).exp()
@@ -269,7 +268,7 @@ def test_fedrod_decouples_a_balanced_and_a_personal_head(setup):
             c.own = w = w - LR * grad(balanced)(w, x, y)
         return w
 
-    assert_equal(setup, "fedrod", {"gamma": 0.8}, update, lambda c, w: c.own + c.head)
+    assert_equal("server", "fedrod", {"gamma": 0.8}, update, lambda c, w: c.own + c.head)
 
 
 def fine_tuned(c, w):
@@ -295,10 +294,8 @@ def test_fedbabu_trains_the_body_under_a_head_that_starts_at_zero():
     assert not np.allclose(before["body.0.weight"], after["body.0.weight"])
 
 
-@pytest.mark.slow_except("server")
-@both
-def test_fedavg_ft_fine_tunes_the_fedavg_model(setup):
-    assert_equal(setup, "fedavg_ft", {"finetune_epochs": 3}, fedavg, fine_tuned)
+def test_fedavg_ft_fine_tunes_the_fedavg_model():
+    assert_equal("server", "fedavg_ft", {"finetune_epochs": 3}, fedavg, fine_tuned)
 
 
 @pytest.mark.slow
@@ -311,9 +308,8 @@ def test_fine_tuning_can_have_its_own_learning_rate(name, mask):
     assert_equal("server", name, {"finetune_epochs": 3, "finetune_lr": LR / 4}, update, slower)
 
 
-@pytest.mark.slow_except("False-server")
-@both
-@pytest.mark.parametrize("second_order", [False, True])
+@pytest.mark.slow_except("server-False")
+@pytest.mark.parametrize("setup, second_order", [("server", False), ("ring", True)])
 def test_per_fedavg_follows_the_meta_gradient(setup, second_order):
     def adapted(c, w):
         return w - 0.4 * grad(loss)(w, *c.batches[0])
@@ -327,9 +323,7 @@ def test_per_fedavg_follows_the_meta_gradient(setup, second_order):
     assert_equal(setup, "per_fedavg", {"alpha": 0.4, "second_order": second_order}, update, adapted)
 
 
-@pytest.mark.slow_except("server")
-@both
-def test_pfedme_moves_towards_the_proximal_point(setup):
+def test_pfedme_moves_towards_the_proximal_point():
     def update(c, w):
         def proximal(theta, w, x, y):
             return loss(theta, x, y) + 2 / 2 * (theta - w).square().sum()
@@ -343,20 +337,20 @@ def test_pfedme_moves_towards_the_proximal_point(setup):
 
     settings = {"lam": 2, "inner_steps": 3, "personal_lr": 0.2}
     assert_equal(
-        setup, "pfedme", settings | {"refit_before_eval": False}, update, lambda c, w: c.own
+        "server", "pfedme", settings | {"refit_before_eval": False}, update, lambda c, w: c.own
     )
 
     def refitted(c, w):
         update(c, w)
         return c.own
 
-    if setup != "mini-batches":  # The batches of an evaluation are not recorded.
-        assert_equal(setup, "pfedme", settings | {"refit_before_eval": True}, update, refitted)
+    assert_equal("server", "pfedme", settings | {"refit_before_eval": True}, update, refitted)
 
 
-@pytest.mark.slow_except("0.3-True-server")
-@both
-@pytest.mark.parametrize("alpha, adaptive", [(0.3, False), (0.3, True), (0.99, True)])
+@pytest.mark.slow_except("server-0.3-True")
+@pytest.mark.parametrize(
+    "setup, alpha, adaptive", [("ring", 0.3, False), ("server", 0.3, True), ("server", 0.99, True)]
+)
 def test_apfl_learns_a_mixture_of_the_local_and_the_global_model(setup, alpha, adaptive):
     def mixture(c, w):
         return c.alpha * c.own + (1 - c.alpha) * w
@@ -380,9 +374,8 @@ def test_apfl_trains_its_mixing_weight_with_sam():
     assert result.clients["mixing_weight"].nunique() == CLIENTS
 
 
-@pytest.mark.slow_except("2-server")
-@both
-@pytest.mark.parametrize("layers", [1, 2])
+@pytest.mark.slow_except("server-2")
+@pytest.mark.parametrize("setup, layers", [("ring", 1), ("server", 2)])
 def test_fedala_learns_how_much_of_the_global_model_to_adopt(setup, layers):
     def aggregated(c, w):
         if c.own is None:

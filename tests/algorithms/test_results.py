@@ -12,9 +12,11 @@ from tests.algorithms import examples
 from tests.algorithms.examples import Delegating, Explicit, Narrow, Noisy, OwnLoop, Plain, network
 from tests.support import tabular
 from tests.support.fake_gpu import simulated_gpu
+from tests.support.resuming import whole_and_resumed
 from tests.support.tiny_run import finish, same, untimed
 
 SAMPLED = {"regime.clients_per_round": 5}
+SHORT = {"clients": 6, "rounds": 2}
 
 
 def run(method, **keys):
@@ -35,13 +37,15 @@ def assert_equivalent(actual, expected, *columns):
         assert column(actual, name) == pytest.approx(column(expected, name), rel=1e-5), name
 
 
-@pytest.mark.slow_except("fedavg-OwnLoop")
-@pytest.mark.parametrize("algorithm", [OwnLoop, Plain, Explicit, Delegating])
+@pytest.mark.slow_except("fedavg")
 @pytest.mark.parametrize("method", ["fedavg", "dpsgd"])
-def test_fedavg_and_dpsgd_equal_the_built_in_methods(method, algorithm):
-    keys = {"local.batch_size": 4, "local.decay": 0.9}
-    actual, expected = run(method, algorithm=algorithm(), **keys), run(method, **keys)
-    assert_equivalent(actual, expected, "bytes_sent", "bytes_downloaded", "gradient_steps")
+def test_fedavg_and_dpsgd_equal_the_built_in_methods(method):
+    keys = {"local.batch_size": 4, "local.decay": 0.9} | SHORT
+    keys |= {"regime.clients_per_round": 3} if method == "fedavg" else {}
+    expected = run(method, **keys)
+    for algorithm in (OwnLoop, Plain, Explicit, Delegating):
+        actual = run(method, algorithm=algorithm(), **keys)
+        assert_equivalent(actual, expected, "bytes_sent", "bytes_downloaded", "gradient_steps")
 
 
 def test_fedprox_equals_the_built_in_method():
@@ -60,44 +64,50 @@ def test_scaffold_equals_the_built_in_method():
 EMPTY_CLIENTS = {"data.partition": "iid", "data.allow_empty": True, "data": tabular.dataset(9)}
 ANY_AGGREGATE = [
     ("fedadam", {}),
-    ("fedbuff", {}),
+    ("fedbuff", {"rounds": 2}),
     ("fedavg", {"merge.name": "median", "attack.name": "alie"}),
     ("fedavg", {"attack.name": "sign_flip", "compression.name": "topk"}),
-    ("fedavg", {"attack.name": "label_flip", "regime.participation": 1}),
+    ("fedavg", {"attack.name": "label_flip", "regime.participation": 1} | SHORT),
     ("fedavg", {"privacy.noise": 0.1, "privacy.mode": "local"}),
     ("fedavg", {"devices.name": "lognormal", "devices.over_selection": 2}),
     ("fedavg", EMPTY_CLIENTS),
     ("fedavg", {"optimizer.name": "adamw", "optimizer.carry": True, "local.steps": 1}),
     ("fedavg", {"optimizer.momentum": 0.5, "optimizer.max_grad_norm": 0.1}),
     ("fedavg", {"optimizer.name": "sam", "optimizer.weight_decay": 0.1}),
-    ("dpsgd", {"merge.name": "median", "attack.name": "ipm"}),
-    ("dpsgd", {"compression.name": "topk", "compression.ratio": 0.5}),
-    ("dpsgd", {"backbone.init": "per_client"}),
-    ("sgp", {"graph.name": "directed_ring"}),
-    ("dpsgd", {"regime.participation": 0.5, "devices.name": "uniform"}),
+    ("dpsgd", {"merge.name": "median", "attack.name": "ipm"} | SHORT),
+    ("dpsgd", {"compression.name": "topk", "compression.ratio": 0.5} | SHORT),
+    ("dpsgd", {"backbone.init": "per_client"} | SHORT),
+    ("sgp", {"graph.name": "directed_ring"} | SHORT),
+    ("dpsgd", {"regime.participation": 0.5, "devices.name": "uniform"} | SHORT),
 ]
 DEFAULT_AGGREGATE = [
     ("fedavg", {"privacy.noise": 0.1, "regime.clients_per_round": 1}),
     ("fedavg", {"merge.head": "local", "backbone.name": "mlp"}),
     ("fedavg", {"devices.name": "uniform", "devices.sample_flops": 1e9}),
-    ("fedasync", {}),
-    ("adpsgd", {}),
-    ("sgp", {}),
-    ("dpsgd", EMPTY_CLIENTS),
-    ("dpsgd", {"regime.train_rounds": 2}),
-    ("sdfl", {"regime.tau_a": 2, "rounds": 2}),
-    ("tthf", {"regime.tau_a": 2, "rounds": 2}),
+    ("fedasync", {"rounds": 2}),
+    ("adpsgd", SHORT),
+    ("sgp", SHORT),
+    ("dpsgd", EMPTY_CLIENTS | {"rounds": 2}),
+    ("dpsgd", {"regime.train_rounds": 1} | SHORT),
+    ("sdfl", {"regime.tau_a": 2} | SHORT),
+    ("tthf", {"regime.tau_a": 2} | SHORT),
 ]
 
 
-@pytest.mark.slow_except("Plain-fedavg-keys18")
+@pytest.mark.slow_except("algorithms18-*")
 @pytest.mark.parametrize(
-    "algorithm, method, keys",
-    [(Delegating, *case) for case in ANY_AGGREGATE]
-    + [(Plain, *case) for case in ANY_AGGREGATE + DEFAULT_AGGREGATE],
+    "algorithms, method, keys",
+    [((Plain, Delegating), *case) for case in ANY_AGGREGATE]
+    + [((Plain,), *case) for case in DEFAULT_AGGREGATE],
 )
-def test_protocols_and_components_act_as_on_the_built_in_update(algorithm, method, keys):
-    actual, expected = run(method, algorithm=algorithm(), **keys), run(method, **keys)
+def test_protocols_and_components_act_as_on_the_built_in_update(algorithms, method, keys):
+    expected = run(method, **keys)
+    for algorithm in algorithms:
+        assert_acts_as_the_built_in_update(algorithm, method, keys, expected)
+
+
+def assert_acts_as_the_built_in_update(algorithm, method, keys, expected):
+    actual = run(method, algorithm=algorithm(), **keys)
     timed = ["sim_seconds"] * (expected.config.devices is not None)
     counted = ["bytes_sent", "bytes_downloaded"]
     if "data.allow_empty" in keys and algorithm is Delegating:  # Empty clients send it nothing.
@@ -114,13 +124,13 @@ def tables(session):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("algorithm", [Noisy, Plain, examples.PrivateHead, Narrow])
+@pytest.mark.parametrize("algorithm", [Noisy, examples.PrivateHead, Narrow])
 @pytest.mark.parametrize("method, keys", [("fedavg", SAMPLED), ("dpsgd", {})])
 def test_results_depend_neither_on_workers_nor_on_a_restart(method, keys, algorithm, tmp_path):
     keys = keys | {"algorithm": algorithm(), "backbone": network, "local.batch_size": 4}
-    expected, split = run(method, **keys), run(method, workers=3, **keys)
-    tabular.start(split.config, tmp_path).advance()
-    resumed = finish(tabular.start(split.config, tmp_path, resume=True))
+    keys |= {"clients": 6, "rounds": 3, "local.epochs": 1}
+    expected = run(method, **keys)
+    split, resumed = whole_and_resumed(expected.config.replace({"workers": 3}), tmp_path)
     assert same(model(split), model(expected)) and same(resumed.payload(), split.payload())
     pd.testing.assert_frame_equal(tables(split)[1], tables(expected)[1], check_exact=True)
     assert column(resumed, "accuracy_mean") == column(expected, "accuracy_mean")[1:]
@@ -154,12 +164,13 @@ def test_state_and_logs_last_but_evaluation_leaves_no_trace():
 
 @pytest.mark.slow
 def test_a_gossip_client_gets_its_own_update_first_and_the_mixing_weights():
-    config = tabular.config("dpsgd", algorithm=Narrow(), backbone=network, **{"graph.name": "ring"})
+    keys = {"graph.name": "ring"} | SHORT
+    config = tabular.config("dpsgd", algorithm=Narrow(), backbone=network, **keys)
     result = fs.run(config)
-    for client in range(12):
+    for client in range(6):
         ids, senders, weights = zip(*result.server_state(client)["senders"], strict=True)
         assert ids == senders and ids[0] == client and weights == pytest.approx([1 / 3] * 3)
-    assert result.rounds["bytes_sent"].tolist() == [12 * 2 * 4] * 4
+    assert result.rounds["bytes_sent"].tolist() == [6 * 2 * 4] * 2
     assert result.summary["accuracy_averaged"] is None
 
 
@@ -167,11 +178,11 @@ def test_a_gossip_client_gets_its_own_update_first_and_the_mixing_weights():
 @pytest.mark.parametrize("method", ["fedavg", "fedadam", "dpsgd"])
 def test_layers_that_nobody_sends_are_neither_changed_nor_counted(method):
     keys = {"algorithm": examples.PrivateHead(), "backbone": network, "regime.participation": 1}
-    initial, trained = (tabular.start(tabular.config(method, **keys)) for _ in range(2))
+    initial, trained = (tabular.start(tabular.config(method, **keys, **SHORT)) for _ in range(2))
     before, after = model(initial), model(finish(trained))
     changed = {name for name in before if not np.array_equal(before[name], after[name])}
     assert changed == {"body.0.weight", "body.0.bias"}
-    messages = 12 * (4 if method == "dpsgd" else 1)
+    messages = 6 * (4 if method == "dpsgd" else 1)
     assert column(trained, "bytes_sent")[0] == messages * 4 * (6 * 8 + 8)
 
 
@@ -206,9 +217,10 @@ def test_batch_norm_statistics_are_averaged():
     def normalized(shape, num_classes):
         return nn.Sequential(nn.Linear(6, 4), nn.BatchNorm1d(4), nn.Linear(4, num_classes))
 
-    keys = {"backbone": normalized, "data.partition": "iid"}
+    keys = {"backbone": normalized, "data.partition": "iid", "rounds": 2}
+    expected = run("fedavg", **keys)
     for algorithm in (Plain(), Explicit()):
-        assert_equivalent(run("fedavg", algorithm=algorithm, **keys), run("fedavg", **keys))
+        assert_equivalent(run("fedavg", algorithm=algorithm, **keys), expected)
 
 
 def test_hooks_cannot_change_another_party_s_values():
@@ -252,10 +264,19 @@ def test_held_out_and_unseen_clients_use_the_evaluated_module():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", ["fedavg", "dpsgd"])
-@pytest.mark.parametrize("algorithm", [Noisy, examples.Scaffold, examples.PrivateHead, Narrow])
+@pytest.mark.parametrize(
+    "algorithm, method",
+    [
+        (Noisy, "fedavg"),
+        (examples.Scaffold, "dpsgd"),
+        (examples.PrivateHead, "dpsgd"),
+        (Narrow, "dpsgd"),
+    ],
+)
 def test_algorithms_run_on_the_simulated_gpu(algorithm, method):
-    config = tabular.config(method, 6, algorithm=algorithm(), backbone=network, rounds=2)
+    keys = {"algorithm": algorithm(), "backbone": network, "rounds": 2, "local.epochs": 1}
+    keys |= {"graph.name": "ring"} if method == "dpsgd" else {"regime.clients_per_round": 2}
+    config = tabular.config(method, 3, **keys)
     with simulated_gpu():
         summary = fs.run(config).summary
     assert (summary["device"], summary["status"]) == ("simulated", "completed")

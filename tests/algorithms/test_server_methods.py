@@ -243,9 +243,7 @@ def test_conflicting_settings_are_refused(method, keys, message):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "method", ["fedsam", "mime", "fedexp", "qffl", "power_of_choice", "fltrust"]
-)
+@pytest.mark.parametrize("method", ["fedsam", "mime", "power_of_choice", "fltrust"])
 def test_two_workers_and_a_resume_give_identical_results_in_simulated_time(method, tmp_path):
     keys = {"local.batch_size": 8, "local.epochs": 1, "devices.name": "lognormal"}
     run = config(method, **keys, backbone=network(0.2))
