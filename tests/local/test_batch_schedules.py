@@ -12,15 +12,13 @@ from torch.optim import lr_scheduler as schedulers
 
 import fedscale as fs
 from fedscale.local import cohort
-from tests.support import reference, tabular
+from tests.support import plain_federation, reference, tabular
 from tests.support.plain_federation import (
     BATCH_SIZE,
     CLIENTS,
     LR,
-    ROUNDS,
     X,
     Y,
-    config,
     flat,
     network,
     trained_weights,
@@ -28,7 +26,11 @@ from tests.support.plain_federation import (
 from tests.support.tiny_run import finish, same
 
 KEY = "local.lr_schedule"
-STEPS = 7
+ROUNDS, STEPS = 2, 7
+
+
+def config(method, keys):
+    return plain_federation.config(method, {"rounds": ROUNDS} | keys)
 
 
 def one_cycle(optimizer, rounds, steps_per_round=STEPS):
@@ -120,7 +122,7 @@ class EpochByEpoch(fs.Algorithm):
 
 def test_several_calls_of_train_continue_in_the_schedule():
     methods = "fedavg", EpochByEpoch
-    runs = [fs.run(tabular.config(method, **{KEY: from_zero})) for method in methods]
+    runs = [fs.run(tabular.config(method, rounds=2, **{KEY: from_zero})) for method in methods]
     np.testing.assert_allclose(*(run.payload["head.weight"] for run in runs), atol=1e-6)
 
 
@@ -188,8 +190,8 @@ def test_nodes_that_mix_after_every_batch_follow_the_schedule(method):
     keys = {"regime.name": "gossip", "graph.name": "ring", "local.epochs": 1, KEY: decay}
     keys["graph.resample"] = False
     split = {"regime.mix_after": "batch", "local.epochs": 3, "scheduler.steps_per_round": 3}
-    actual = fs.run(tabular.config(method, rounds=2, **keys | split)).payload
-    expected = fs.run(tabular.config(method, rounds=6, **keys)).payload
+    actual = fs.run(tabular.config(method, 4, rounds=2, **keys | split)).payload
+    expected = fs.run(tabular.config(method, 4, rounds=6, eval_every=6, **keys)).payload
     np.testing.assert_allclose(actual["head.weight"], expected["head.weight"], atol=1e-6)
 
 
@@ -206,7 +208,7 @@ def test_a_function_that_takes_the_model_leaves_fixed_layers_alone():
 @pytest.mark.slow
 def test_sampled_clients_resume_exactly(tmp_path):
     keys = {"optimizer": by_name, "optimizer.carry": True, "regime.participation": 0.5}
-    run = config("fedavg", keys | {KEY: one_cycle, "eval_every": 2})
+    run = config("fedavg", keys | {KEY: one_cycle, "rounds": 4, "eval_every": 2})
     tabular.start(run, tmp_path).advance()
     resumed = finish(tabular.start(run, tmp_path, resume=True))
     assert same(resumed.payload(), finish(tabular.start(run)).payload())

@@ -19,6 +19,7 @@ from fedscale.models.dp_sgd.ghost_clipping import GhostClipping
 from fedscale.models.dp_sgd.vmap_clipping import VmapClipping
 from tests.support import plain_federation, reference, tabular
 from tests.support.plain_federation import BATCH_SIZE, LR, X, Y, flat, network
+from tests.support.resuming import whole_and_resumed
 from tests.support.tiny_run import finish, same
 
 SMOOTHED = nn.CrossEntropyLoss(label_smoothing=0.1)
@@ -83,9 +84,7 @@ def config(method="fedavg", **keys):
 
 
 def weights_of(run):
-    result = fs.run(run)
-    clients = range(run.data.clients)
-    return torch.stack([flat(fs.load_model(result, client=client)) for client in clients])
+    return plain_federation.final_weights(fs.run(run))
 
 
 def assert_equal_weights(actual, expected):
@@ -118,7 +117,7 @@ def perceptron():
     ("transform", "loss"), [(mixup, None), (sometimes, SMOOTHED), (None, WEIGHTED), (None, focal)]
 )
 def test_each_setting_works_alone_on_padded_batches(transform, loss, model):
-    run = config(batch_transform=transform, loss=loss).replace({"backbone": model()})
+    run = config(batch_transform=transform, loss=loss, rounds=1).replace({"backbone": model()})
     expected = plain_loop(run, transform, loss or F.cross_entropy, model=model)
     assert_equal_weights(weights_of(run), expected)
 
@@ -175,24 +174,21 @@ class Inspects(fs.Algorithm):
 
 
 def test_an_algorithm_that_bypasses_the_criterion_is_marked():
-    run = config(algorithm=OwnCriterion(), batch_transform=mixup, loss=SMOOTHED)
+    run = config(algorithm=OwnCriterion(), rounds=1, batch_transform=mixup, loss=SMOOTHED)
     assert fs.run(run).summary["ignored_conditions"] == "loss.name"
 
 
 def test_only_training_loaders_are_transformed():
-    assert (
-        fs.run(config(algorithm=Inspects(), batch_transform=mixup)).summary["status"] == "completed"
-    )
+    run = config(algorithm=Inspects(), batch_transform=mixup, rounds=1)
+    assert fs.run(run).summary["status"] == "completed"
 
 
 @pytest.mark.parametrize("method", ["fedavg", "dpsgd"])
 def test_results_do_not_depend_on_the_workers_or_on_a_restart(method, tmp_path):
-    run = config(method, batch_transform=sometimes, loss=WEIGHTED, rounds=4, eval_every=1)
-    expected = dict(finish(tabular.start(run)).payload())
-    first = tabular.start(run, tmp_path)
-    first.advance()
-    assert not first.done
-    assert same(dict(finish(tabular.start(run, tmp_path, resume=True)).payload()), expected)
+    run = config(method, batch_transform=sometimes, loss=WEIGHTED, eval_every=1)
+    whole, resumed = whole_and_resumed(run, tmp_path)
+    expected = dict(whole.payload())
+    assert same(dict(resumed.payload()), expected)
     tabular.assert_close(finish(tabular.start(run.replace({"workers": 3}))).payload(), expected)
 
 

@@ -110,13 +110,13 @@ PRIVATE = {"privacy.name": "dp_sgd", "privacy.noise": 1.0}
     ],
 )
 def test_other_processes_read_the_same_batches(method, keys, own_reads):
-    assert_same_with_two_cpus(configure(Noisy(), method, **keys), own_reads)
+    assert_same_with_two_cpus(configure(Noisy(), method, **keys, **{"local.epochs": 1}), own_reads)
     assert len(own_reads) == 3  # Two tasks are timed, and one is compared.
 
 
 def test_a_samplers_draws_are_read_ahead(own_reads):
     loader = DataLoader(Noisy(), sampler=WeightedRandomSampler(1 + Y, 200))
-    assert_same_with_two_cpus(configure(loader), own_reads)
+    assert_same_with_two_cpus(configure(loader, **{"local.epochs": 1}), own_reads)
     assert len(own_reads) == 3
 
 
@@ -134,7 +134,7 @@ def mixup(items):
 def test_batches_are_read_ahead_before_a_collate_fn_mixes_them(method, own_reads):
     sampler = WeightedRandomSampler(1 + Y, 200)
     loader = DataLoader(Noisy(), 16, sampler=sampler, collate_fn=mixup)
-    config = configure(loader, method, **{"data.partition": "iid"})
+    config = configure(loader, method, rounds=1, **{"data.partition": "iid"})
     assert config.batch_transform is not None
     assert config.data.load().train._sampling.epoch_length == 200
     assert_same_with_two_cpus(config, own_reads)
@@ -174,7 +174,7 @@ def test_processes_do_not_share_the_offset_of_an_open_file(tmp_path, monkeypatch
     X.tofile(tmp_path / "samples")
     with open(tmp_path / "samples", "rb", buffering=0) as file:
         monkeypatch.setattr(Archive, "file", file)
-        assert_same_with_two_cpus(configure(Archive()), own_reads)
+        assert_same_with_two_cpus(configure(Archive(), rounds=1), own_reads)
     assert len(own_reads) == 3
 
 
@@ -201,7 +201,7 @@ class WorkerAware(Noisy):
 
 
 def test_a_dataset_that_differs_in_a_loader_process_is_read_in_this_process(own_reads):
-    assert_same_with_two_cpus(configure(WorkerAware()), own_reads)
+    assert_same_with_two_cpus(configure(WorkerAware(), rounds=1), own_reads)
 
 
 class WithSigtermAction(WorkerAware):
@@ -219,8 +219,10 @@ class WithSigtermAction(WorkerAware):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("action", ["SIG_IGN", "SIG_DFL"])
-def test_a_process_ends_without_an_error_whatever_sigterm_does(action, own_reads):
-    assert_same_with_two_cpus(configure(WithSigtermAction(action)), own_reads)
+def test_a_process_ends_without_an_error_whatever_sigterm_does(action, own_reads, monkeypatch):
+    if action == "SIG_IGN":  # No process would end in any time.
+        monkeypatch.setattr(prefetching, "_SECONDS_TO_END", 0.1)
+    assert_same_with_two_cpus(configure(WithSigtermAction(action), rounds=1), own_reads)
 
 
 class Files(Noisy):

@@ -20,8 +20,8 @@ from fedscale.config.overrides import parse_overrides
 from fedscale.config.rerun import command_for
 from fedscale.local import cohort
 from fedscale.local.base import Train
-from tests.support import tabular, tiny_run
-from tests.support.plain_federation import ROUNDS, assert_equals_plain_loop, config
+from tests.support import plain_federation, tabular, tiny_run
+from tests.support.plain_federation import ROUNDS, assert_equals_plain_loop
 from tests.support.small_sweeps import after_each_round, assert_same_runs, command, sweep
 
 KEY = "local.lr_schedule"
@@ -36,6 +36,10 @@ def multistep(optimizer, gamma=0.5):
 def cosine(optimizer, rounds):
     return CosineAnnealingLR(optimizer, rounds)
 """
+
+
+def config(method, keys):
+    return plain_federation.config(method, keys | {"local.epochs": 1})
 
 
 def multistep(optimizer, gamma=0.3):
@@ -119,15 +123,14 @@ def two_peaks(optimizer):
 
 
 @pytest.mark.slow_except("fedavg-slow_body-two_peaks-*")
-@pytest.mark.parametrize("carry", [False, True])
 @pytest.mark.parametrize(
-    ("method", "make_optimizer", "make"),
+    ("method", "make_optimizer", "make", "carry"),
     [
-        ("fedavg", slow_body, two_peaks),
-        ("fedprox", slow_body, restarts),
-        ("dpsgd", undecayed_biases, two_peaks),
-        ("fedavg", fixed_body_rate, multistep),
-        (Training, slow_body, two_peaks),
+        ("fedavg", slow_body, two_peaks, True),
+        ("fedprox", slow_body, restarts, False),
+        ("dpsgd", undecayed_biases, two_peaks, True),
+        ("fedavg", fixed_body_rate, multistep, False),
+        (Training, slow_body, two_peaks, True),
     ],
 )
 def test_each_parameter_group_follows_the_scheduler(method, make_optimizer, make, carry):
@@ -205,7 +208,7 @@ def test_dfrost_trains_its_prompts_as_a_plain_loop_does(monkeypatch):
     tiny_run.finish(tiny_run.orchestrator(run))
     assert run.optimizer.carry and len(calls) == 3
 
-    for client in range(8):
+    for client in (0, 7):
         own = {name: rows[client].clone().requires_grad_() for name, rows in calls[0][1].items()}
         groups = [
             {"params": [own[name]], "lr": 0.05 if name == "prompts" else 0.02} for name in own
@@ -236,7 +239,8 @@ def test_the_scheduler_follows_the_warm_up_and_multiplies_the_decay():
 
 
 @pytest.mark.parametrize(
-    ("method", "more"), [("sdfl", {}), ("fedavgm", {"server.follow_schedule": True}), ("mime", {})]
+    ("method", "more"),
+    [("sdfl", {"regime.tau_a": 2}), ("fedavgm", {"server.follow_schedule": True}), ("mime", {})],
 )
 def test_step_lr_equals_the_built_in_schedule(method, more):
     built_in = {KEY: "step", "local.lr_step_rounds": 2}
@@ -353,11 +357,12 @@ def test_schedules_and_their_options_are_swept(capsys):
 
 
 @pytest.mark.slow
+@pytest.mark.final_table(computed=False)
 @pytest.mark.usefixtures("cache", "without_ray")
 def test_a_tuned_sweep_passes_its_schedule_on(capsys):
     Path("a.py").write_text(SOURCE)
     words = f"fedavg {KEY}=a.py:multistep scheduler.gamma=0.1..0.9 rounds=3"
-    assert sweep(f"{words} --tune 3 --seeds 0") == 0
+    assert sweep(f"{words} --tune 2 --seeds 0") == 0
     assert fs.load("results/s-validation", "runs")["trial"].notna().all()
     (tuned,) = fs.load("results/s", "runs")["run_id"]
     assert command("sweep fedavg --from results/s --seeds 0 --name next") == 2

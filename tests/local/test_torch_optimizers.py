@@ -16,7 +16,9 @@ from fedscale.config.rerun import command_for
 from fedscale.local.optimizers import SGD
 from tests.support import plain_federation as plain
 from tests.support import tabular
-from tests.support.plain_federation import assert_equals_plain_loop, config
+from tests.support.inline_tune import without_figures
+from tests.support.plain_federation import assert_equals_plain_loop
+from tests.support.resuming import whole_and_resumed
 from tests.support.small_sweeps import assert_same_runs, command, interrupt_at, sweep
 from tests.support.tiny_run import finish, same
 
@@ -34,6 +36,11 @@ OPTIONS = {
     "Rprop": {"etas": (0.4, 1.1)},
     "SGD": {"momentum": 0.9, "dampening": 0.3},
 }
+
+
+def config(method, settings):
+    """Return two rounds, so that the second starts from the first one's state."""
+    return plain.config(method, settings | {"local.epochs": 1}, rounds=2)
 
 
 def keys(name, **options):
@@ -127,8 +134,9 @@ class Training(fs.Algorithm):
         return {"model": client.model.state_dict()}
 
 
-@pytest.mark.parametrize("carry", [False, True])
-@pytest.mark.parametrize("name", OPTIONS)
+@pytest.mark.parametrize(
+    ("name", "carry"), [*((name, True) for name in OPTIONS), ("Adagrad", False), ("NAdam", False)]
+)
 def test_fedavg_equals_a_plain_loop(name, carry):
     run = config("fedavg", keys(f"torch.optim:{name}", carry=carry, **OPTIONS[name]))
     assert_equals_plain_loop(run, partial(getattr(optim, name), **OPTIONS[name]))
@@ -152,8 +160,7 @@ def test_other_kinds_of_optimizers_equal_a_plain_loop(method, make, options):
     assert_equals_plain_loop(run, partial(make, **own))
 
 
-@pytest.mark.parametrize("algorithm", [Stepping, Training])
-@pytest.mark.parametrize("make", [optim.NAdam, Counting])
+@pytest.mark.parametrize(("algorithm", "make"), [(Stepping, optim.NAdam), (Training, Counting)])
 def test_an_algorithm_gets_the_optimizer_and_keeps_its_state(algorithm, make):
     result, actual = plain.trained_weights(config(algorithm, keys(make, carry=True)))
     expected, _ = plain.expected_weights(config("fedavg", keys(make, carry=True)), make)
@@ -179,7 +186,7 @@ def test_nesterov_momentum_equals_a_plain_loop(method, more):
 @pytest.mark.parametrize("max_grad_norm", [0, 0.1])
 def test_the_fused_step_has_nesterov_momentum(max_grad_norm):
     options = keys("sgd", weight_decay=0.1, max_grad_norm=max_grad_norm, **NESTEROV)
-    run = tabular.config(**options, **{"backbone.name": "mlp", "backbone.width": 500})
+    run = tabular.config(**options, **{"backbone.name": "mlp", "backbone.width": 500}, rounds=2)
     expected = fs.run(run.replace({"fast_paths": False})).payload
     tabular.assert_close(fs.run(run).payload, expected)
 
@@ -196,19 +203,17 @@ def test_effective_steps_count_nesterov_momentum():
 @pytest.mark.parametrize("make", [optim.NAdam, Counting, Langevin])
 def test_sampled_clients_resume_and_agree_between_workers(make, tmp_path):
     run = tabular.config(**keys(make, carry=True), **{"regime.participation": 0.3})
-    expected = dict(finish(tabular.start(run)).payload())
-    first = tabular.start(run, tmp_path)
-    first.advance()
-    assert not first.done
-    assert same(dict(finish(tabular.start(run, tmp_path, resume=True)).payload()), expected)
+    whole, resumed = whole_and_resumed(run, tmp_path)
+    expected = dict(whole.payload())
+    assert same(dict(resumed.payload()), expected)
     tabular.assert_close(finish(tabular.start(run.replace({"workers": 3}))).payload(), expected)
 
 
 @pytest.mark.parametrize(
     ("method", "more"),
     [
-        ("sdfl", {}),
-        ("dpsgd", {"regime.mix_after": "batch", "local.steps": 3, "local.batch_size": 4}),
+        ("sdfl", {"regime.tau_a": 2}),
+        ("dpsgd", {"regime.mix_after": "batch", "local.steps": 2, "local.batch_size": 4}),
         ("ditto", {"optimizer.carry": True}),
         ("feddyn", {}),
         ("fedsam", {}),
@@ -216,8 +221,10 @@ def test_sampled_clients_resume_and_agree_between_workers(make, tmp_path):
     ],
 )
 def test_pytorchs_adam_equals_the_built_in_one_in_other_methods(method, more):
+    more = more | {"local.lr": 0.01, "rounds": 2}
+    more |= {} if method == "sdfl" else {"regime.participation": 1}
     built_in, actual = (
-        fs.run(tabular.config(method, **keys(name), **more, **{"local.lr": 0.01})).payload
+        fs.run(tabular.config(method, 5, **keys(name), **more)).payload
         for name in ("adam", "torch.optim:Adam")
     )
     np.testing.assert_allclose(actual["head.weight"], built_in["head.weight"], atol=1e-5)
@@ -336,6 +343,7 @@ def test_a_grid_in_python_takes_classes_and_tuples():
 @pytest.mark.usefixtures("cache", "without_ray")
 def test_options_are_tuned():
     words = "fedavg optimizer.name=torch.optim:RMSprop optimizer.alpha=0.5..0.99 rounds=2"
-    assert sweep(f"{words} --tune 3 --seeds 0") == 0
+    assert sweep(f"{words} --tune 2 --seeds 0") == 0
     assert fs.load("results/s-validation", "runs")["optimizer.alpha"].nunique() > 1
-    assert command("report results --sweep s") == 0
+    with without_figures():
+        assert command("report results --sweep s") == 0

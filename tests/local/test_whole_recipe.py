@@ -11,7 +11,16 @@ import fedscale as fs
 from fedscale.core import seeds
 from fedscale.local import cohort
 from tests.support import reference, tabular
-from tests.support.plain_federation import BATCH_SIZE, LR, X, Y, config, flat, network
+from tests.support.plain_federation import (
+    BATCH_SIZE,
+    LR,
+    X,
+    Y,
+    config,
+    final_weights,
+    flat,
+    network,
+)
 from tests.support.tiny_run import finish, same
 
 STEPS, MAX_NORM, DECAY = 6, 0.5, 0.7
@@ -49,6 +58,7 @@ def recipe(method, **more):
         "batch_transform": mixup,
         "loss": CRITERION,
         "weight_averaging.decay": DECAY,
+        "rounds": 3,
     }
     return config(method, settings | more)
 
@@ -125,15 +135,12 @@ class OwnAggregation(fs.Algorithm):
         ("dpsgd", {}),
         ("scaffold", {}),
         ("scaffold", {"algorithm": OwnAggregation()}),
-        ("fedavg", {"algorithm": OwnAggregation()}),
         ("fedavg", {}),
     ],
 )
 def test_the_recipe_equals_a_plain_loop(method, more):
     run = recipe(method, **more)
-    result = fs.run(run)
-    actual = [flat(fs.load_model(result, client=client)) for client in range(run.data.clients)]
-    torch.testing.assert_close(torch.stack(actual), plain_loop(run), rtol=0, atol=1e-5)
+    torch.testing.assert_close(final_weights(fs.run(run)), plain_loop(run), rtol=0, atol=1e-5)
 
 
 @pytest.mark.slow

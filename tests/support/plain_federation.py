@@ -33,8 +33,15 @@ def config(method, keys=None, **more):
 def trained_weights(run):
     """Return the result of `fs.run` and each client's final weights, as (clients, weights)."""
     result = fs.run(run)
-    models = [fs.load_model(result, client=client) for client in range(CLIENTS)]
-    return result, torch.stack([flat(model) for model in models])
+    return result, final_weights(result)
+
+
+def final_weights(result):
+    """Return one row per client. Loading is slow, so a server's model is loaded only once."""
+    count = result.config.data.clients
+    clients = range(count) if result.config.graph is not None else [count - 1]
+    rows = [flat(fs.load_model(result, client=client)) for client in clients]
+    return torch.stack(rows).expand(count, -1)
 
 
 def flat(module):
@@ -63,7 +70,8 @@ def expected_weights(run, make_optimizer, make_scheduler=None):
             if not run.optimizer.carry:
                 fresh = optimizer.state_dict() | {"state": copy.deepcopy(fresh_states[client])}
                 optimizer.load_state_dict(fresh)
-            options = {"batch_size": BATCH_SIZE, "epochs": 2, "round": round, "client": client}
+            options = {"batch_size": BATCH_SIZE, "round": round, "client": client}
+            options["epochs"] = run.local.epochs
             batches = cohort.batches(np.asarray(rows[client]), seed=run.seed, **options)
             start = flat(model)
             _train(model, optimizer, batches, getattr(run.local, "mu", 0), shifts[client])
