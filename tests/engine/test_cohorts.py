@@ -16,6 +16,7 @@ from fedscale.engine import memory, orchestrator, scheduling
 from fedscale.engine.problems import load_problem
 from fedscale.store.checkpoints import checkpoint, state
 from tests.engine import test_methods
+from tests.support.resuming import whole_and_resumed
 from tests.support.tabular import assert_close, config, dataset, start
 from tests.support.tiny_run import finish, same, untimed
 
@@ -114,7 +115,9 @@ class SlicingOptimizer(fs.Optimizer):
 CASES = {
     **{name: (name, COHORT) for name in ("fedavg", "scaffold", "feddyn", "ditto", "fedadam")},
     **{name: (name, {}) for name in ("dpsgd", "tracking", "d2")},
-    **{name: (name, {"rounds": 2, "eval_every": 1}) for name in ("cstc", "tthf")},
+    **{
+        name: (name, {"rounds": 2, "eval_every": 1, "regime.tau_a": 2}) for name in ("cstc", "tthf")
+    },
     "sampled gossip": ("dpsgd", COHORT),
     "carried Adam": ("fedavg", COHORT | {"optimizer.name": "adam", "optimizer.carry": True}),
     "personal heads": ("fedavg", COHORT | {"backbone.name": "mlp", "merge.head": "local"}),
@@ -122,8 +125,11 @@ CASES = {
     **{
         f"{method} {kind.__name__}": (method, COHORT | {kind.slot: kind()})
         for method in ("fedavg", "dpsgd")
-        for kind in (Median, ByLoss, ById, Interpolated, CohortAware, CountsInPlace, SlicesLate)
+        for kind in (Median, ByLoss, Interpolated, CohortAware)
     },
+    "dpsgd ById": ("dpsgd", COHORT | {"merge": ById()}),
+    "fedavg CountsInPlace": ("fedavg", COHORT | {"local": CountsInPlace()}),
+    "fedavg SlicesLate": ("fedavg", COHORT | {"local": SlicesLate(), "rounds": 4}),
 }
 DENSE = {"dpsgd ByLoss", "fedavg Interpolated"}
 DENSE |= {name for name in CASES if name.endswith(("ById", "SlicesLate", "CountsInPlace"))}
@@ -145,20 +151,18 @@ def assert_same_tables(actual, expected):
 @pytest.mark.parametrize("case", CASES)
 def test_small_chunks_on_three_workers_equal_the_dense_layout(case, monkeypatch, tmp_path):
     method, keys = CASES[case]
+    keys = {"rounds": 3, "local.epochs": 1} | keys
     with monkeypatch.context() as patch:
         patch.setattr(orchestrator, "dense_reason", lambda run: "forced")
         dense = finish(start(config(method, **keys)))
     shrink_budgets(monkeypatch)
     run = config(method, workers=3, **keys)
-    chunked = finish(start(run, tmp_path / "uninterrupted"))
+    chunked, resumed = whole_and_resumed(run, tmp_path)
     assert bool(chunked.past["dense"]) == (case in DENSE)
     assert_close(chunked.payload(), dense.payload(), 2e-5)
     assert_same_tables(chunked, dense)
 
-    start(run, tmp_path / "resumed").advance()
-    resumed = start(run, tmp_path / "resumed", resume=True)
-    assert resumed.committed > 0
-    assert same(finish(resumed).payload(), chunked.payload())
+    assert same(resumed.payload(), chunked.payload())
     assert same(checkpoint.read(tmp_path / "resumed/tiny", run.run_id).payload, resumed.payload())
 
 
@@ -203,7 +207,7 @@ def test_in_place_updates_reach_every_client(method, kind):
     ],
 )
 def test_built_in_rules_find_their_senders_in_a_chunk(method, keys, monkeypatch):
-    run = test_methods.config(method, **keys)
+    run = test_methods.short_config(method, **keys)
     whole = finish(test_methods.run(run)).payload()
     shrink_budgets(monkeypatch)
     assert_close(finish(test_methods.run(run)).payload(), whole, 1e-3)

@@ -21,6 +21,7 @@ from fedscale.sweep import Request
 from fedscale.sweep.options import BAD_INPUT, FAILED, run_command
 from fedscale.sweep.planning import reuse
 from fedscale.sweep.planning.plan import Plan
+from tests.support.inline_tune import without_figures
 
 pytestmark = pytest.mark.usefixtures("small_transformers")
 
@@ -34,6 +35,7 @@ SMALL = [
     "data.test_size=20",
     "local.epochs=1",
 ]
+BRIEF = ["rounds=2", *SMALL[1:], "local.steps=1"]
 
 
 @pytest.fixture(scope="module")
@@ -113,7 +115,7 @@ def test_the_guide_has_an_example_of_every_component_kind():
 @pytest.mark.slow
 @pytest.mark.parametrize("command", COMMANDS, ids=lambda words: words[2].split(":")[-1])
 def test_commands_in_the_component_guide_are_accepted(command, workdir, capsys):
-    small = [word for word in SMALL if command[1] != "afl" or not word.startswith("local.")]
+    small = [word for word in BRIEF if command[1] != "afl" or not word.startswith("local.")]
     status, output = run_cli(command, capsys, *small)
     assert status == 0 and "completed" in output.out, output.err
 
@@ -121,7 +123,7 @@ def test_commands_in_the_component_guide_are_accepted(command, workdir, capsys):
 @pytest.mark.slow
 @pytest.mark.parametrize("method, part, more", PARTS, ids=lambda value: str(value)[:40])
 def test_examples_run(method, part, more, workdir, capsys):
-    status, output = run_cli(["run", method, part], capsys, *more, *SMALL)
+    status, output = run_cli(["run", method, part], capsys, *more, *BRIEF)
     assert status == 0 and "completed" in output.out, output.err
 
 
@@ -309,7 +311,7 @@ def test_custom_cross_entropy_matches_the_default_loss(workdir, method, more):
     (workdir / "steps.py").write_text(STEPS)
     (workdir / "normed.py").write_text(NORMED)
     runs = [
-        fedscale.run(small(method, **more, **part))
+        fedscale.run(small(method, rounds=2, **more, **part, **{"local.steps": 2}))
         for part in ({"local.name": "train"}, {"local.name": "steps.py:Plain"})
     ]
     for name, value in runs[0].payload.items():
@@ -541,7 +543,8 @@ def test_invalid_components_are_rejected_before_the_run(words, message, bad, cap
 @pytest.mark.parametrize("words, message", LATER, ids=lambda value: value[:45])
 def test_failing_components_record_the_cause(words, message, bad, tmp_path, capsys):
     records = ["--results", str(tmp_path)]
-    status, output = run_cli(["run", "dpsgd_pt", *words.split(), *records], capsys, *SMALL)
+    settings = [*SMALL, "local.steps=1"]
+    status, output = run_cli(["run", "dpsgd_pt", *words.split(), *records], capsys, *settings)
     assert status == FAILED and output.err.count("\n") == 1, output.err
     assert re.search(message, output.err), output.err
     runs = fedscale.load(tmp_path / "runs", "runs")
@@ -632,11 +635,12 @@ def test_package_modules_are_not_treated_as_siblings(workdir):
 def test_records_are_read_without_the_file(workdir, tmp_path, capsys):
     (workdir / "gone.py").write_text((workdir / "trimmed.py").read_text())
     command = ["run", "dpsgd_pt", "merge.name=gone.py:Trimmed", "--results", str(tmp_path)]
-    assert run_cli(command, capsys, *SMALL)[0] == 0
+    assert run_cli(command, capsys, *BRIEF)[0] == 0
     (workdir / "gone.py").unlink()
     runs = fedscale.load(tmp_path / "runs", "runs")
     assert runs["merge.name"][0] == "gone.py:Trimmed" and runs["merge.trim"][0] == 1
-    status, output = run_cli(["report", str(tmp_path)], capsys)
+    with without_figures():
+        status, output = run_cli(["report", str(tmp_path)], capsys)
     assert status == 0 and "│ D-PSGD-PT " in output.out
 
 
@@ -671,13 +675,13 @@ def test_custom_columns_are_recorded(workdir, tmp_path):
             near.log("listened", (near.weights != 0).sum(1))
             return {}
 
-    keys = dict(word.split("=") for word in SMALL)
+    keys = dict(word.split("=") for word in BRIEF)
     run = fedscale.preset("dpsgd_pt", merge=Counts(), **keys)
     result = fedscale.run(run, results=str(tmp_path))
     assert (result.rounds["listened"] == 6).all()
     fedscale.run(fedscale.preset("dpsgd_pt", **keys), results=str(tmp_path))
     rounds = fedscale.load(tmp_path / "runs")
-    assert rounds["listened"].notna().sum() == 4 and len(rounds) == 8
+    assert rounds["listened"].notna().sum() == 2 and len(rounds) == 4
 
 
 def test_weights_may_follow_the_clients_losses():

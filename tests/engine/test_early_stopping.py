@@ -99,11 +99,12 @@ def test_the_test_labels_do_not_affect_the_choice(method, labels):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", ["fedavg", pytest.param("dpsgd", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("method", ["fedavg", "dpsgd"])
 def test_a_kill_at_any_checkpoint_write_changes_nothing(method, tmp_path, monkeypatch):
     monkeypatch.setattr(state, "SHARD_BYTES", 1024)  # The best round needs shards of its own.
-    run = config(method)
+    run = config(method, {"early_stopping.min_delta": 0.05})
     whole = fs.run(run)
+    assert 1 < whole.summary["round"] < len(whole.rounds)
     write_bytes = files.write_bytes
     writes = limit = 0
 
@@ -138,7 +139,7 @@ def test_a_kill_at_any_checkpoint_write_changes_nothing(method, tmp_path, monkey
 
 @pytest.mark.slow
 def test_tables_report_the_best_round_and_say_so(tmp_path):
-    run = fs.run(config("dpsgd"), results=str(tmp_path))
+    run = fs.run(config("dpsgd", {"early_stopping.min_delta": 0.05}), results=str(tmp_path))
     score = run.summary["accuracy_mean"]
     assert score != run.rounds["accuracy_mean"].iloc[-1]
     summary = tables.sweep_summary(fs.load(tmp_path / "runs"))

@@ -67,11 +67,16 @@ class Inherited(Scaffold):
 
 
 @pytest.mark.slow_except("first rows-fedavg")
-@pytest.mark.parametrize("method", ["fedavg", "dpsgd"])
-@pytest.mark.parametrize("case", POSITIONAL | ROW_WISE)
+@pytest.mark.parametrize(
+    ("case", "method"),
+    [
+        *((case, "fedavg") for case in POSITIONAL | ROW_WISE),
+        *((case, "dpsgd") for case in ("first rows", "rows beyond the chunk", "late", "clip")),
+    ],
+)
 def test_chunks_do_not_change_the_result(case, method, monkeypatch):
     monkeypatch.setattr(scheduling, "MAX_CLIENTS", 4)
-    run = config(method, local=Transformed(case=case))
+    run = config(method, local=Transformed(case=case), rounds=3, eval_every=3)
     checked = finish(start(run))
     assert bool(checked.past["dense"]) == (case in POSITIONAL), checked.past["dense"]
     monkeypatch.setattr(orchestrator, "dense_reason", lambda run: "forced")

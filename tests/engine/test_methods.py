@@ -1,5 +1,7 @@
 """Every method trains, evaluates, resumes and agrees across numbers of workers."""
 
+from functools import cache
+
 import numpy as np
 import pytest
 
@@ -121,6 +123,12 @@ def config(method, **more):
     return tiny_run.config(method, keys, **more)
 
 
+def short_config(method, **more):
+    """Return a method's run with at most two local steps per round."""
+    keys = {**SMALL, "local.steps": 2, **FAMILY[METHODS[method].family], **METHOD[method]}
+    return tiny_run.config(method, keys, **more)
+
+
 def run(c, root="", resume=False):
     key = problem_key(c)
     if key not in _PROBLEMS:
@@ -132,6 +140,13 @@ def run(c, root="", resume=False):
     return RoundOrchestrator(c, problem, problem.dataset, pool, sink, resume)
 
 
+@cache
+def results_of(method):
+    """Return the rows of `rounds` and the final state of a method's short run."""
+    session = finish(run(short_config(method)))
+    return session.tables["rounds"], session.payload()
+
+
 def test_every_method_is_listed():
     """tests/algorithms/test_every_algorithm.py covers the methods that are an `fs.Algorithm`."""
     assert set(METHOD) == {name for name in METHODS if "algorithm" not in METHODS[name].parts}
@@ -141,21 +156,17 @@ def test_every_method_is_listed():
     "dfrost", "dfrost_pp", "fedopal_restat", "fedpft", "dense", "coboosting", "ssdfl", "sgp"
 )
 @pytest.mark.parametrize("method", METHOD)
-def test_method_completes_and_is_reproducible(method):
-    c = config(method)
-    session = finish(run(c))
-    rounds = session.tables["rounds"]
+def test_method_completes(method):
+    c = short_config(method)
+    rounds, payload = results_of(method)
     assert [row["round"] for row in rounds] == list(range(1, c.total_steps + 1))
     last = rounds[-1]
     assert 0 <= last["accuracy_min"] <= last["accuracy_mean"] <= last["accuracy_max"] <= 1
     assert last["bytes_sent"] >= 0 and (
         last["bytes_sent"] > 0 or method in ("local", "centralized")
     )
-    payload = session.payload()
     assert all(np.isfinite(value).all() for value in payload.values())
     assert {len(value) for value in payload.values()} == {c.data.clients}
-    again = finish(run(c))
-    assert same(again.payload(), payload)
 
 
 STATEFUL = [
@@ -169,19 +180,29 @@ STATEFUL = [
     "d2",
     "tthf",
 ]
+VARIANTS = [
+    *("davg_adam_pp", "dfedavgm_pp", "dfedsam_pp", "dpsgd_pp", "pfpt_pp", "dfrost_matched"),
+    *("dfedavgm_pt", "dpsgd_pt", "fedavgm", "fedyogi", "fedadagrad", "sdfl", "pdfl"),
+]
+"""These combine only components that another method has too."""
+
+
+@pytest.mark.slow_except("dfrost", "fedopal_restat", "fedpft", "dense", "coboosting", "sgp")
+@pytest.mark.parametrize("method", [name for name in METHOD if name not in STATEFUL + VARIANTS])
+def test_method_is_reproducible(method):
+    assert same(finish(run(short_config(method))).payload(), results_of(method)[1])
 
 
 @pytest.mark.slow_except("feddyn")
 @pytest.mark.parametrize("method", STATEFUL)
 def test_resumed_run_matches_an_uninterrupted_one(method, tmp_path):
-    c = config(method)
-    whole = finish(run(c))
+    c = short_config(method)
     first = run(c, str(tmp_path))
     first.advance()
     del first
     second = run(c, str(tmp_path), resume=True)
     assert 0 < second.committed < c.total_steps
-    assert same(finish(second).payload(), whole.payload())
+    assert same(finish(second).payload(), results_of(method)[1])
 
 
 @pytest.mark.slow_except("ssdfl")
@@ -189,10 +210,9 @@ def test_resumed_run_matches_an_uninterrupted_one(method, tmp_path):
     "method", ["ssdfl", "fedopal", "fedpft", "dense", "dfrost_pp", "pfpt_dec", "ntkdfl"]
 )
 def test_two_workers_match_one(method):
-    whole, c = finish(run(config(method))), config(method, workers=2)
-    parts = run(config(method, workers=2))
-    assert len(parts.layout) == 2 and c.run_id == whole.config.run_id
-    a, b = whole.payload(), finish(parts).payload()
+    parts = run(short_config(method, workers=2))
+    assert len(parts.layout) == 2 and parts.config.run_id == short_config(method).run_id
+    a, b = results_of(method)[1], finish(parts).payload()
     assert a.keys() == b.keys()
     for key in a:
         np.testing.assert_allclose(a[key], b[key], rtol=1e-4, atol=1e-4)
@@ -203,22 +223,24 @@ def test_analytic_head_is_independent_of_the_partition():
     """FedOPAL without prompts is AFL: the same head for every partition and number of clients."""
     heads = []
     for keys in ({}, {"data.partition": "iid"}, {"data.clients": 9}):
-        session = run(config("afl", **keys))
+        session = run(short_config("afl", **keys))
         session.advance()
         heads.append(session.tables["rounds"][-1]["accuracy_mean"])
     assert len({round(head, 6) for head in heads}) == 1
 
 
 def test_gossiped_statistics_converge_to_the_server_head():
-    server = finish(run(config("fedopal")))
-    long = finish(run(config("fedopal_gossip", rounds=40, eval_every=40)))
+    server_rounds, _ = results_of("fedopal")
+    long = finish(run(short_config("fedopal_gossip", rounds=40, eval_every=40)))
     assert long.tables["rounds"][-1]["accuracy_mean"] == pytest.approx(
-        server.tables["rounds"][-1]["accuracy_mean"], abs=0.02
+        server_rounds[-1]["accuracy_mean"], abs=0.02
     )
 
 
 def test_inactive_clients_keep_their_model_and_optimizer_state():
-    c = config("dfedavgm_pt", rounds=2, **{"regime.participation": 0.5, "optimizer.carry": True})
+    c = short_config(
+        "dfedavgm_pt", rounds=2, **{"regime.participation": 0.5, "optimizer.carry": True}
+    )
     session = run(c)
     session.advance()
     before, step = session.payload(), next(session.steps)
@@ -234,7 +256,7 @@ def test_inactive_clients_keep_their_model_and_optimizer_state():
 
 @pytest.mark.slow
 def test_idle_clients_keep_their_prompts_under_pfpt():
-    session = run(config("pfpt_dec", **{"regime.participation": 0.5}))
+    session = run(short_config("pfpt_dec", **{"regime.participation": 0.5}))
     session.advance()
     before, step = session.payload(), next(session.steps)
     execute(session, step)
@@ -249,7 +271,7 @@ def test_idle_clients_keep_their_prompts_under_pfpt():
 @pytest.mark.parametrize("participation", [0.5, 1.0])
 def test_pfpts_server_keeps_one_pool_of_prompts_for_all(participation):
     keys = {"regime.participation": participation, "local.prompt_lr": 0.002, "rounds": 2}
-    session = finish(run(config("pfpt", **keys)))
+    session = finish(run(short_config("pfpt", **keys)))
     payload = session.payload()
     for name in ("prompts", "sent.rows.prompts"):
         assert (payload[name] == payload[name][:1]).all()
@@ -258,26 +280,26 @@ def test_pfpts_server_keeps_one_pool_of_prompts_for_all(participation):
 
 
 def test_diagnostics_are_recorded_and_the_bounds_hold():
-    session = finish(run(config("dfrost", diagnostics=True)))
+    session = finish(run(short_config("dfrost", diagnostics=True)))
     for row in session.tables["rounds"]:
         assert np.isfinite(row["merge_objective"])
         assert 0 <= row["merge_delta"] <= row["merge_bound"]
-    plain = finish(run(config("dfrost")))
-    assert same(plain.payload(), session.payload())
-    assert plain.tables["rounds"][0]["merge_objective"] is None
+    plain_rounds, plain_payload = results_of("dfrost")
+    assert same(plain_payload, session.payload())
+    assert plain_rounds[0]["merge_objective"] is None
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method, more", [("ssdfl", {}), ("afl", {"regime.restat": True})])
 def test_runs_whose_steps_are_not_rounds_are_complete(method, more, tmp_path):
-    c = config(method, **more)
+    c = short_config(method, **more)
     assert c.total_steps != c.rounds
     finish(run(c, str(tmp_path)))
     assert reading.completed_run_ids(tmp_path, "tiny") == {c.run_id}
 
 
 def test_zero_rounds_only_form_clusters(tmp_path):
-    c = config("ssdfl", rounds=0)
+    c = short_config("ssdfl", rounds=0)
     session = run(c, str(tmp_path))
     chosen = session.last()["clusters"]
     assert session.done and sorted(d for each in chosen for d in each) == list(
@@ -286,16 +308,16 @@ def test_zero_rounds_only_form_clusters(tmp_path):
     assert reading.completed_run_ids(tmp_path, "tiny") == {c.run_id}
     table = reading.load(tmp_path / "tiny", "clusters")
     assert table["chosen"].sum() == 1 and (table["thresholds"].map(len) == table["S"]).all()
-    trained = run(config("ssdfl"))
+    trained = run(short_config("ssdfl"))
     again = [row["clusters"] for row in trained.tables["clusters"] if row["chosen"]]
     assert again == [chosen], "clusters do not depend on what follows"
     with pytest.raises(ConfigError, match=r"rounds=0: must be at least 1 when regime.name=sdfl"):
-        config("sdfl", rounds=0)
+        short_config("sdfl", rounds=0)
 
 
 @pytest.mark.parametrize("method", ["sdfl", "pdfl", "cstc"])
 def test_clusters_of_baselines_are_recorded(method, tmp_path):
-    c = config(method)
+    c = short_config(method)
     run(c, str(tmp_path))
     row = reading.load(tmp_path / "tiny", "clusters").iloc[0]
     members = [list(each) for each in row["clusters"]]

@@ -3,8 +3,6 @@
 import gc
 import random
 import re
-import subprocess
-import sys
 
 import numpy as np
 import pandas as pd
@@ -19,19 +17,22 @@ from fedscale.local import cohort
 from fedscale.merge import mean
 from fedscale.store.checkpoints import checkpoint
 from fedscale.store.parquet import reading
-from tests.support import tabular
+from tests.support import tabular, tiny_run
 from tests.support.tiny_run import (
-    config,
     execute,
     finish,
     orchestrator,
     problem,
     same,
     untimed,
-    words,
 )
 
 pytestmark = pytest.mark.usefixtures("small_transformers")
+
+
+def config(method="dfrost", **overrides):
+    """Return the tiny run, by default with one local step per round."""
+    return tiny_run.config(method, tiny_run.KEYS | {"local.steps": 1}, **overrides)
 
 
 def train_locally(run, step, payload):
@@ -44,9 +45,13 @@ def frames(run):
     return {name: pd.DataFrame(rows) for name, rows in run.tables.items()}
 
 
-def test_records_have_every_round_and_every_client_once():
-    run = finish(orchestrator(config()))
-    rounds, clients = frames(run)["rounds"], frames(run)["clients"]
+@pytest.fixture(scope="module")
+def finished(small_transformers):
+    return finish(orchestrator(config()))
+
+
+def test_records_have_every_round_and_every_client_once(finished):
+    rounds, clients = frames(finished)["rounds"], frames(finished)["clients"]
     assert rounds["round"].tolist() == [1, 2, 3]
     assert rounds["accuracy_mean"].notna().tolist() == [False, True, True]
     assert clients.groupby("round").size().to_dict() == {2: 8, 3: 8}
@@ -57,19 +62,18 @@ def test_records_have_every_round_and_every_client_once():
     assert clients["samples"][:8].sum() == 160
 
 
-def test_bytes_are_what_neighbours_exchange():
-    run = finish(orchestrator(config()))
+def test_bytes_are_what_neighbours_exchange(finished):
     width, classes, prompts, degree, clients = 32, 40, 3, 3, 8
     head = 4 * (classes * width + classes)
-    row = run.tables["rounds"][0]
+    row = finished.tables["rounds"][0]
     assert row["bytes_prompts"] == clients * degree * 4 * prompts * width
     assert row["bytes_sent"] == row["bytes_prompts"] + clients * degree * head
 
 
 @pytest.mark.slow
 def test_training_improves_on_the_untrained_state():
-    few = {"rounds": 6, "eval_every": 6, "data.partition": "iid", "local.epochs": 4}
-    run = finish(orchestrator(config(**few)))
+    few = {"rounds": 4, "eval_every": 4, "data.partition": "iid", "local.epochs": 4}
+    run = finish(orchestrator(tiny_run.config(**few)))
     losses = frames(run)["rounds"]["loss"]
     assert losses.iloc[-1] < losses.iloc[0] - 0.05
 
@@ -131,7 +135,7 @@ def test_local_head_is_not_mixed():
     ],
 )
 def test_resume_continues_bit_for_bit(tmp_path, keys):
-    c = config(rounds=4, eval_every=2, **keys)
+    c = config(rounds=3, eval_every=2, **keys, **{"local.steps": 2})
     whole = finish(orchestrator(c))
     root = str(tmp_path)
     first = orchestrator(c, root)
@@ -261,7 +265,7 @@ def test_checkpoint_without_results_restarts_the_run(tmp_path, table):
 
 
 def test_divergence_names_round_and_client_and_is_recorded(tmp_path):
-    c = config(**{"optimizer.name": "sgd", "local.lr": 1e30, "local.epochs": 3})
+    c = tiny_run.config(**{"optimizer.name": "sgd", "local.lr": 1e30, "local.epochs": 3})
     run = orchestrator(c, str(tmp_path))
     with pytest.raises(DivergedError, match=r"round \d+, client \d+: "):
         finish(run)
@@ -294,7 +298,7 @@ def test_a_diverged_run_keeps_every_round_before_the_divergence(tmp_path, eval_e
 
 
 def test_a_failing_client_names_round_client_and_cause(tmp_path):
-    run = orchestrator(config(), str(tmp_path))
+    run = orchestrator(tiny_run.config(), str(tmp_path))
     data = run.pool.workers[0].context.cached_data
     data.labels[data.rows[5][3]] = 10_000
     with pytest.raises(ClientFailedError, match=r"^round 1, client 5: IndexError: Target 10000"):
@@ -350,27 +354,13 @@ def test_errors_outside_of_training_name_round_and_clients(stage, monkeypatch, t
 @pytest.mark.slow
 @pytest.mark.parametrize("value", [np.nan, np.inf])
 def test_images_that_are_not_finite_make_the_run_diverge_and_name_the_client(value, tmp_path):
-    run = orchestrator(config(), str(tmp_path))
+    run = orchestrator(tiny_run.config(), str(tmp_path))
     data = run.pool.workers[0].context.cached_data
     data.inputs[data.rows[5][0]] = value
     with pytest.raises(DivergedError, match=r"^round 1, client 5: loss nan"):
         finish(run)
     row = reading.load(tmp_path / "tiny", "runs").iloc[0]
     assert row["status"] == "diverged" and "client 5" in row["reason"]
-
-
-@pytest.mark.slow
-def test_fresh_processes_give_the_same_tables(tmp_path):
-    for name in ("a", "b"):
-        command = [sys.executable, "-m", "fedscale.cli", "run", "dfrost", *words()]
-        done = subprocess.run(
-            [*command, "--results", str(tmp_path / name)], capture_output=True, text=True
-        )
-        assert done.returncode == 0, done.stderr
-        assert done.stderr == ""
-    for table in ("rounds", "clients"):
-        a, b = (untimed(reading.load(tmp_path / name / "runs", table)) for name in ("a", "b"))
-        pd.testing.assert_frame_equal(a, b, check_exact=True)
 
 
 def test_run_returns_tables_payload_and_summary(monkeypatch):

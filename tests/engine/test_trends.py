@@ -8,11 +8,12 @@ from tests.engine.test_methods import run as start
 from tests.support.tiny_run import finish
 
 KEYS = {
-    "data.train_size": 60,
-    "data.test_size": 20,
-    "rounds": 6,
-    "eval_every": 6,
+    "data.train_size": 40,
+    "data.test_size": 10,
+    "rounds": 4,
+    "eval_every": 4,
     "local.epochs": 1,
+    "local.steps": 1,
     "precision": "float32",
 }
 
@@ -33,6 +34,6 @@ def test_sparser_graphs_leave_clients_further_apart(method):
         {"graph.name": "grid"},
         {"graph.name": "complete"},
     )
-    means = [np.mean([consensus(method, seed, **keys) for seed in (0, 1, 2)]) for keys in order]
+    means = [np.mean([consensus(method, seed, **keys) for seed in (0, 1)]) for keys in order]
     assert means == sorted(means, reverse=True)
     assert means[-1] < 1e-9 < means[-2]

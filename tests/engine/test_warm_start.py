@@ -129,7 +129,7 @@ def test_privacy_treats_other_data_as_public():
 )
 @pytest.mark.slow
 def test_unsuitable_weights_are_refused_before_starting(both, keys, cause, tmp_path):
-    save(keys=both)
+    save(keys=both | {"rounds": 1})
     with pytest.raises(fs.ConfigError, match=cause):
         fs.run(config(keys=both | START | keys), results="new")
     assert not (tmp_path / "new").exists()

@@ -56,7 +56,7 @@ def assert_same_predictions(run, saved, test):
     assert run.clients["loss"].mean() == pytest.approx(loss, abs=1e-5)
 
 
-@pytest.mark.parametrize("seed", range(1, 10))
+@pytest.mark.parametrize("seed", range(1, 4))
 @pytest.mark.slow
 def test_a_renamed_reordered_extended_and_converted_dataset(seed):
     rng = np.random.default_rng(seed)

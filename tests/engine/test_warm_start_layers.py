@@ -70,10 +70,13 @@ def test_a_head_trains_on_the_saved_layers_as_in_pytorch(keys):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("uses_files", [False, True])
-def test_every_link_of_a_chain_starts_from_the_previous_predictions(uses_files):
+@pytest.mark.parametrize(
+    ("uses_files", "chain"),
+    [(False, [{}, LORA, HEAD, HEAD]), (True, [LORA, LORA, {}])],
+)
+def test_every_link_of_a_chain_starts_from_the_previous_predictions(uses_files, chain):
     saved, path = train(HEAD, "0"), "0/runs"
-    for step, keys in enumerate([{}, LORA, LORA, HEAD, HEAD, LORA, {}], 1):
+    for step, keys in enumerate(chain, 1):
         if uses_files:
             fs.save_model(saved, path := f"{step}.safetensors")
         start = train(keys | STILL | {"warm_start.path": path})

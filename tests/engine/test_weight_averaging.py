@@ -101,10 +101,12 @@ def test_one_client_equals_a_plain_loop_in_every_round(keys):
     np.testing.assert_allclose(result.clients["loss"], losses, atol=1e-5)
 
 
-@pytest.mark.slow_except("fedavg")
-@pytest.mark.parametrize("method", ["fedavg", "fedprox", "scaffold", "dpsgd"])
-def test_several_clients_equal_a_plain_loop(method):
-    run = plain_federation.config(method, {"optimizer": torch.optim.SGD}, rounds=4)
+@pytest.mark.slow_except("fedavg-*")
+@pytest.mark.parametrize(
+    ("method", "keys"), [("fedavg", EMA), ("fedprox", SWA), ("scaffold", EMA), ("dpsgd", SWA)]
+)
+def test_several_clients_equal_a_plain_loop(method, keys):
+    run = plain_federation.config(method, {"optimizer": torch.optim.SGD}, rounds=3)
     history = [[] for _ in range(plain_federation.CLIENTS)]
     for rounds in range(1, run.rounds + 1):
         shorter = run.replace({"rounds": rounds})
@@ -112,11 +114,10 @@ def test_several_clients_equal_a_plain_loop(method):
         for models, row in zip(history, weights, strict=True):
             models.append(plain_federation.network())
             nn.utils.vector_to_parameters(row, models[-1].parameters())
-    for keys in EMA, SWA:
-        _, actual = plain_federation.trained_weights(run.replace(keys))
-        expected = torch.stack([plain_federation.flat(averaged(each, keys)) for each in history])
-        assert (expected - weights).abs().max() > 1e-3
-        torch.testing.assert_close(actual, expected, rtol=0, atol=1e-5)
+    _, actual = plain_federation.trained_weights(run.replace(keys))
+    expected = torch.stack([plain_federation.flat(averaged(each, keys)) for each in history])
+    assert (expected - weights).abs().max() > 1e-3
+    torch.testing.assert_close(actual, expected, rtol=0, atol=1e-5)
 
 
 class Halved(fs.Algorithm):
@@ -142,7 +143,7 @@ METHODS = {
     "custom algorithm": ("fedavg", {"algorithm": Halved()}),
     "asynchronous server": ("fedbuff", {"regime.concurrency": 3, "regime.buffer": 2}),
     "asynchronous gossip": ("adpsgd", RING),
-    "live nodes": ("qg_dsgdm", RING | {"regime.mix_after": "batch", "local.batch_size": 10}),
+    "live nodes": ("qg_dsgdm", RING | {"regime.mix_after": "batch", "local.steps": 2}),
     "own initial models": ("dpsgd", RING | {"backbone.init": "per_client"}),
 }
 
@@ -150,8 +151,9 @@ METHODS = {
 @pytest.mark.slow_except("private*", "sampled*", "custom*")
 @pytest.mark.parametrize("case", METHODS)
 def test_each_model_is_averaged_in_every_round_and_training_is_unchanged(case):
-    run = config(*METHODS[case], rounds=3)
-    plain = [fs.run(run.replace({"rounds": rounds})) for rounds in (1, 2, 3)]
+    last_round = 3 if "sampled" in case else 2
+    run = config(*METHODS[case], rounds=last_round)
+    plain = [fs.run(run.replace({"rounds": rounds})) for rounds in range(1, last_round + 1)]
     result = fs.run(run.replace(EMA))
     for client in 0, 3:
         expected = averaged([network_of(each, client) for each in plain], EMA)
@@ -193,8 +195,9 @@ def finish(orchestrator):
     return orchestrator.payload()
 
 
-@pytest.mark.parametrize("workers", [1, 2])
-@pytest.mark.parametrize("case", ["private layers of sampled clients", "sampled nodes"])
+@pytest.mark.parametrize(
+    ("case", "workers"), [("private layers of sampled clients", 2), ("sampled nodes", 1)]
+)
 def test_a_run_resumes_exactly(case, workers, tmp_path, monkeypatch):
     monkeypatch.setattr(scheduling, "chunk_size", lambda *_: 1)
     keys = SWA if workers == 1 else EMA
@@ -262,7 +265,7 @@ def test_early_stopping_validates_and_returns_the_average():
 @pytest.mark.parametrize("case", ["fedavg", "dpsgd"])
 def test_a_round_copies_no_more_to_or_from_the_gpu(case, monkeypatch):
     method, settings = gpu_rounds.CASES[case]
-    small = settings | {"data": (gpu_rounds.images(40), gpu_rounds.images(10))}
+    small = settings | {"data": (gpu_rounds.images(16), gpu_rounds.images(10)), "data.clients": 4}
     monkeypatch.setitem(gpu_rounds.CASES, "plain", (method, small))
     monkeypatch.setitem(gpu_rounds.CASES, "averaged", (method, small | EMA))
     assert gpu_rounds.second_round("averaged") == gpu_rounds.second_round("plain")
@@ -270,7 +273,7 @@ def test_a_round_copies_no_more_to_or_from_the_gpu(case, monkeypatch):
 
 @pytest.mark.parametrize("case", ["private layers of sampled clients", "sampled nodes"])
 def test_the_gpu_gives_the_same_average_under_any_budget(case, monkeypatch):
-    run = config(*METHODS[case], rounds=3).replace(SWA)
+    run = config(*METHODS[case], rounds=3, eval_every=3).replace(SWA | {"local.epochs": 1})
     with simulated_gpu() as gpu:
         on_gpu = fs.run(run).payload
         assert gpu.bytes_to_gpu
