@@ -22,6 +22,8 @@ from fedscale.models.pretrained.weights import WeightsUnavailableError
 from fedscale.models.prompted.bundled import ConvStem
 
 PRETRAINED = [name for name, kind in FROZEN_BACKBONES.items() if kind().network.repo]
+FILTERS = ["clip_b16", "convit_base"]
+"""timm converts the checkpoints of its vision transformers, but not those of ConViT."""
 
 
 def build(name, source="pretrained"):
@@ -34,8 +36,9 @@ def nano():
 
 
 @pytest.fixture
-def small():
+def small(monkeypatch):
     """A timm model of the same kind as the paper's, small enough to write to disk."""
+    monkeypatch.setattr(timm, "create_model", partial(timm.create_model, depth=1))
     kind = base.register_frozen("small", "timm:vit_tiny_patch16_224.augreg_in21k_ft_in1k", "")
     yield kind().network
     del FROZEN_BACKBONES["small"]
@@ -129,15 +132,16 @@ def test_bundled_backbones_match_timm():
 @pytest.mark.slow
 def test_bundled_backbones_do_not_import_timm():
     """In addition, the driver process does not import torch."""
-    code = "import sys, fedscale.engine.{}; print(bool({!r} & sys.modules.keys()))"
-    for module, libraries in (("worker", {"timm", "torchvision"}), ("api", {"torch"})):
-        command = [sys.executable, "-c", code.format(module, libraries)]
-        assert subprocess.check_output(command, text=True) == "False\n", (module, libraries)
     code = (
-        "import sys; from fedscale.models.base import Nano; Nano().module(); "
-        "print('torch._dynamo' in sys.modules, 'timm' in sys.modules)"
+        "import sys, fedscale.engine.api\n"
+        "assert 'torch' not in sys.modules\n"
+        "from fedscale.models.base import Nano\n"
+        "Nano().module()\n"
+        "assert 'torch._dynamo' not in sys.modules\n"
+        "import fedscale.engine.worker\n"
+        "assert not {'timm', 'torchvision'} & sys.modules.keys()\n"
     )
-    assert subprocess.check_output([sys.executable, "-c", code], text=True) == "False False\n"
+    subprocess.run([sys.executable, "-c", code], check=True)
 
 
 def test_a_backbone_is_frozen(nano):
@@ -281,6 +285,7 @@ def test_open_clip_names_are_converted(tmp_path, shrunk):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("shrunk", FILTERS, indirect=True)
 @pytest.mark.parametrize(
     "size", [{"patch_size": 4, "img_size": 16}, {"img_size": 64}, {"depth": 3}, {"embed_dim": 48}]
 )
@@ -294,6 +299,7 @@ def test_weights_of_other_sizes_are_refused_not_resized(tmp_path, shrunk, size):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("shrunk", FILTERS, indirect=True)
 @pytest.mark.parametrize(
     "corrupt",
     [
@@ -327,6 +333,7 @@ class Trap:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("shrunk", ["vit_b32"], indirect=True)
 @pytest.mark.parametrize("suffix", [".safetensors", ".pth"])
 def test_a_pickle_is_rejected_without_loading_it(tmp_path, shrunk, suffix):
     file = tmp_path / f"weights{suffix}"

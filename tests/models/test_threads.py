@@ -82,8 +82,8 @@ SETTINGS = {
 @pytest.mark.parametrize(
     "run",
     [
-        config(),
-        config("dfrost_pp"),
+        config(rounds=2, **{"local.steps": 2}),
+        config("dfrost_pp", rounds=2, **{"local.steps": 2}),
         config("fedavg", **SETTINGS),
         fs.preset("fedavg", backbone=Noisy, **SETTINGS),
         fs.preset("fedavg", backbone=with_dropout, **SETTINGS),

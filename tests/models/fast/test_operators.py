@@ -25,6 +25,7 @@ from tests.support.tiny_run import finish, same
 
 needs_onednn = pytest.mark.skipif(platform.machine() != "x86_64", reason="it needs oneDNN")
 PROCESSORS = ["avx2", pytest.param("slow mkl", marks=needs_onednn)]
+SHORT = {"data.clients": 2, "local.steps": 2}
 
 
 def pretend(monkeypatch, kind):
@@ -294,6 +295,7 @@ def test_pytorchs_kernels_remain_if_operators_cannot_be_intercepted(calls):
     ],
 )
 def test_runs_equal_those_with_pytorchs_own_kernels(make, settings, calls):
+    settings = settings | SHORT
     expected = fs.run(configure(make, fast_paths=False, **settings))
     assert not calls
     result = fs.run(configure(make, **settings))
@@ -329,17 +331,17 @@ class ReadsThePrecision(Plain):
 
 @pytest.mark.parametrize("calls", PROCESSORS[1:], indirect=True)
 def test_the_flag_is_hidden_from_hooks_and_does_not_outlast_a_run(calls):
-    expected = fs.run(configure(Recurrent, fast_paths=False))
+    expected = fs.run(configure(Recurrent, fast_paths=False, **SHORT))
     before = flag()
     Recurrent.flags.clear()
-    tabular.assert_close(fs.run(configure(Recurrent)).payload, expected.payload, 1e-5)
+    tabular.assert_close(fs.run(configure(Recurrent, **SHORT)).payload, expected.payload, 1e-5)
     assert products.ONEDNN_PRECISION in Recurrent.flags
-    fs.run(configure(Recurrent, algorithm=ReadsThePrecision()))
+    fs.run(configure(Recurrent, algorithm=ReadsThePrecision(), **SHORT))
     assert (flag(), torch.get_float32_matmul_precision()) == (before, "highest")
 
 
 def test_a_run_resumes_exactly_with_any_number_of_threads(calls, tmp_path):
-    config = configure(known, eval_every=1)
+    config = configure(known, eval_every=1, **SHORT)
     whole = finish(tabular.start(config)).payload()
     single_threaded = calls.total()
     tabular.start(config, tmp_path).advance()

@@ -267,6 +267,8 @@ TRAINED = {
     "lazy": (lazy, ""),
     "a lazy object": (lazy(10), ""),
 }
+WITH_FROZEN_BODY = "batch norm of numbers", "GRU", "log-softmax", "squeezed", "memo", "lazy"
+WITH_ADAPTERS = "GRU", "embedding", "dropout", "float64", "a trainer", "a lazy object"
 
 
 def run(network, data="", **keys):
@@ -277,10 +279,16 @@ def run(network, data="", **keys):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "train"),
-    [(n, t) for n in TRAINED for t in ("all", "head", "lora") if t == "all" or n != "LSTM"],
+    [
+        *((name, "all") for name in TRAINED),
+        *((name, "head") for name in WITH_FROZEN_BODY),
+        *((name, "lora") for name in WITH_ADAPTERS),
+    ],
 )
 def test_model_trains(name, train):
-    result = run(*TRAINED[name], **{"backbone.train": train})
+    network, data = TRAINED[name]
+    rounds = 4 if data else 2  # The small datasets take longer to learn.
+    result = run(network, data, rounds=rounds, eval_every=rounds, **{"backbone.train": train})
     losses = result.rounds["loss"].dropna()
     assert losses.iloc[-1] < losses.iloc[0]
     if name == "a trainer":
@@ -311,9 +319,8 @@ WARNED = {
 @pytest.mark.parametrize("name", WARNED)
 def test_common_mistakes_give_a_warning(name):
     network, message = WARNED[name]
-    result = run(
-        network, "series" if network in (Carried, TimeMajor) else "", rounds=1, eval_every=1
-    )
+    data = "series" if network in (Carried, TimeMajor) else ""
+    result = run(network, data, rounds=1, eval_every=1, **{"local.epochs": 1})
     assert re.search(message, result.summary["warnings"])
 
 

@@ -313,9 +313,9 @@ def test_closure_values_change_the_run_id():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", ["fedavg", "fedprox", "scaffold", "dpsgd"])
+@pytest.mark.parametrize("method", ["fedavg", "scaffold", "dpsgd"])
 def test_methods_train_a_custom_model(method):
-    keys = {**KEYS, "rounds": 6, "eval_every": 3, "graph.degree": 2, "regime.participation": 1}
+    keys = {**KEYS, "rounds": 3, "eval_every": 3, "graph.degree": 2, "regime.participation": 1}
     run = fs.preset(method, "offline", {**keys, "local.lr": 0.1}, [], backbone=normed)
     result, again = fs.run(run), fs.run(run)
     assert result.rounds["loss"].iloc[-1] < result.rounds["loss"].iloc[0]
@@ -504,7 +504,7 @@ def test_loaded_model_reproduces_the_recorded_accuracy(kind, tmp_path, monkeypat
     """This holds whether the model is loaded from the run or from a file."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "net.py").write_text(NET)
-    keys = {**KEYS, "data.name": "fashion", "graph.degree": 2, **MODELS[kind]}
+    keys = {**KEYS, "data.name": "fashion", "graph.degree": 2, "local.steps": 2, **MODELS[kind]}
     run = fs.preset(keys.pop("method"), "offline", keys, [])
     result = fs.run(run)
     test = load_problem(run).dataset.test

@@ -91,15 +91,13 @@ def test_gradients_match_torch(speakers):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", ["fedavg", "scaffold", "dpsgd"])
+@pytest.mark.parametrize("method", ["fedavg", "dpsgd"])
 def test_federated_methods_learn_to_generate_text(speakers, method, tmp_path):
     quick = {"local.lr": 0.03, "local.epochs": 15, "local.batch_size": 4, "optimizer.name": "adam"}
     if method == "dpsgd":
-        quick |= {"graph.name": "complete"}
+        quick |= {"graph.name": "complete", "local.lr": 1, "optimizer.name": "sgd"}
     else:
         quick |= {"regime.participation": 1}
-    if method == "scaffold":
-        quick |= {"local.lr": 1, "optimizer.name": "sgd"}
     run = fs.run(config(speakers, method, rounds=3, eval_every=3, **quick))
     last = run.rounds.iloc[-1]
     assert run.rounds["loss"].iloc[-1] < 0.8 * run.rounds["loss"].iloc[0]

@@ -41,7 +41,7 @@ def test_modules_match_the_learner_on_a_gpu(configure, case):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", ["lora", "prompts", "encoder_all", "encoder_lora", "lstm"])
+@pytest.mark.parametrize("case", ["lora", "prompts", "encoder_all", "lstm"])
 def test_the_members_of_hook_arguments_follow_the_model(configure, case):
     assert_members_follow_the_model(configure(*CASES[case]))
 

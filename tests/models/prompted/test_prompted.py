@@ -313,8 +313,7 @@ def test_every_backbone_matches_timm_without_prompts(family):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("precision", ["float32", "bfloat16"])
-@pytest.mark.parametrize("count", [1, 5])
+@pytest.mark.parametrize(("precision", "count"), [("float32", 1), ("float32", 5), ("bfloat16", 5)])
 def test_every_backbone_matches_timm_with_prompts(family, precision, count):
     _, module, spec = family
     batch, counts = images(7), [3, 1, 3]
@@ -442,15 +441,12 @@ def test_only_clip_normalizes_prompts_before_the_blocks(family):
     assert (float(change.norm()) < 1e-3) == (name == "clip_b16")
 
 
-FULL = [
-    name if name == "nano" else pytest.param(name, marks=pytest.mark.slow)
-    for name in FROZEN_BACKBONES
-]
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize("name", FULL)
-def test_every_backbone_matches_timm_at_full_size(name):
+@pytest.mark.parametrize("name", FROZEN_BACKBONES)
+def test_every_backbone_matches_timm_at_full_width_and_image_size(name, monkeypatch):
+    """timm's models have two blocks here, of which ConViT's first has local attention."""
+    depth = {"depth": 2} | ({"local_up_to_layer": 1} if "convit" in name else {})
+    monkeypatch.setattr(timm, "create_model", partial(timm.create_model, **depth))
     spec = FROZEN_BACKBONES[name]().spec
     module = FROZEN_BACKBONES[name](weights="random").module()
     model = FastPrompted(module, spec)

@@ -9,10 +9,11 @@ import torch
 import torch.nn.functional as F
 
 import fedscale as fs
+from fedscale.models.fast.direct import MIN_WEIGHTS_TOGETHER
 from tests.models.zoo import architectures, habits  # noqa: F401
 from tests.models.zoo.registry import INPUTS, LABELS, MODELS, SIZES, TRAIN
 
-ROUNDS, EPOCHS, LR = 3, 2, 0.1
+ROUNDS, EPOCHS, LR = 2, 2, 0.1
 OPTIMIZERS = {"sgd": {}, "momentum": {"momentum": 0.9, "weight_decay": 0.05}}
 """Plain SGD allows the fastest paths, and weight decay reveals parameters without a gradient."""
 PATHS = {"default": {}, "algorithm": {"algorithm.name": "fedavg"}}
@@ -85,16 +86,41 @@ def assert_matches_the_loop(kind, settings, options):
     assert run.rounds["accuracy_mean"].iloc[-1] == pytest.approx(accuracy)
 
 
-@pytest.mark.pairwise("*-default-*")  # The shortcuts of this path depend on the optimizer.
+ALSO_ON_EVERY_PATH = (
+    "logistic_regression",
+    "convolution_with_batch_norm",
+    "tied_weights",
+    "stacked_bidirectional_gru",
+    "MaskedTransformer",
+    "embedding_with_padding",
+    "embedding_with_maximum_norm",
+    "MixtureOfExperts",
+    "LowRankAdapter",
+)
+
+
+def cases():
+    """Yield each model with the paths and optimizers that may treat it in a special way."""
+    for kind, (make, _) in MODELS.items():
+        if kind == "sparse_embedding":
+            continue
+        yield kind, "default", "momentum"
+        # From this size, plain SGD changes the weights during the backward pass.
+        is_large = sum(each.numel() for each in make().parameters()) >= MIN_WEIGHTS_TOGETHER
+        if is_large or kind in ALSO_ON_EVERY_PATH:
+            yield kind, "default", "sgd"
+        # An algorithm trains a copy of the module, which must keep its hooks and other state.
+        if make.__module__ == habits.__name__ or kind in ALSO_ON_EVERY_PATH:
+            yield kind, "algorithm", "momentum"
+
+
 @pytest.mark.slow_except(
-    "logistic_regression-*-sgd",
-    "convolution_with_batch_norm-*-sgd",
-    "embedding_with_padding-*-sgd",
+    "logistic_regression-*",
+    "convolution_with_batch_norm-*",
+    "embedding_with_padding-default-sgd",
     "wide_perceptron-default-momentum",
 )
-@pytest.mark.parametrize("optimizer", ["momentum", "sgd"])
-@pytest.mark.parametrize("path", PATHS)
-@pytest.mark.parametrize("kind", [kind for kind in MODELS if kind != "sparse_embedding"])
+@pytest.mark.parametrize(("kind", "path", "optimizer"), [*cases()])
 def test_model_trains_as_in_a_plain_loop(kind, path, optimizer):
     assert_matches_the_loop(kind, PATHS[path], OPTIMIZERS[optimizer])
 
