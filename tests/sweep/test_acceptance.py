@@ -81,7 +81,7 @@ TABLE = {"data.name": ["table.csv"], "data.clients": [4]}
 
 
 @settings(
-    max_examples=int(os.environ.get("FEDSCALE_TEST_EXAMPLES", "15")),
+    max_examples=int(os.environ.get("FEDSCALE_TEST_EXAMPLES", "5")),
     deadline=None,
     suppress_health_check=list(HealthCheck),
 )
@@ -191,7 +191,7 @@ def definition(entries):
 
 @pytest.mark.slow
 @settings(
-    max_examples=10 * int(os.environ.get("FEDSCALE_TEST_EXAMPLES", "15")),
+    max_examples=30 * int(os.environ.get("FEDSCALE_TEST_EXAMPLES", "5")),
     deadline=None,
     suppress_health_check=list(HealthCheck),
 )

@@ -62,6 +62,7 @@ def test_a_dictionary_of_names_still_lists_them(key):
     assert sweep.axes == {key: fs.Axis(("adam", "yogi"))}
 
 
+@pytest.mark.final_table(computed=False)
 def test_a_search_chooses_among_functions_and_resumes(without_ray, cache, capsys):
     models = [narrow, wide, lambda shape, num_classes: wide(shape, num_classes, 4)]
     models += [lambda shape, num_classes: wide(shape, num_classes, 8)]

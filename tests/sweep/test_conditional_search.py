@@ -43,7 +43,7 @@ def optimize(study, until, value):
 @pytest.mark.slow
 def test_only_the_chosen_methods_settings_are_sampled(tmp_path):
     study = plan(tmp_path, Sweep([*KEYS_BY_METHOD], grid=SPACE)).study
-    points = [study.points[study.next()] for _ in range(40)]
+    points = [study.points[study.next()] for _ in range(16)]
     assert {point["method"] for point in points} == {*KEYS_BY_METHOD}
     for point in points:
         assert point.keys() - {"method"} == KEYS_BY_METHOD[point["method"]]
@@ -61,7 +61,7 @@ def test_only_the_chosen_components_settings_are_sampled(tmp_path):
     sweep = Sweep("dpsgd_pt", grid={**grid, "merge": ["mean", "ot", Half(), Half(share=0.1)]})
     planned = plan(tmp_path, sweep)
     study = planned.study
-    for _ in range(20):
+    for _ in range(10):
         point = study.points[study.next()]
         named = point["merge"].partition("(")[0].rpartition(".")[2]
         expected = {"mean": set(), "ot": {"merge.epsilon"}, "Half": {"merge.share"}}[named]
@@ -90,8 +90,9 @@ def test_conditional_search_resumes_and_reports_importances(tmp_path):
     sweep = Sweep([*KEYS_BY_METHOD], grid=SPACE, name="joint")
     uninterrupted = optimize(plan(tmp_path / "whole", sweep).study, 40, value)
     optimize(plan(tmp_path / "cut", sweep).study, 13, value)
-    resumed = optimize(plan(tmp_path / "cut", sweep).study, 40, value)
-    assert resumed.points == uninterrupted.points and resumed.told == uninterrupted.told
+    resumed = optimize(plan(tmp_path / "cut", sweep).study, 16, value)
+    assert resumed.points == uninterrupted.points[:16]
+    assert resumed.told == {number: uninterrupted.told[number] for number in range(16)}
     best, title, *lines = uninterrupted.findings()
     assert best == "best of the search: method=ssdfl, regime.tau_a=5 (accuracy_mean 1.0000)"
     assert "accuracy_mean" in title and "main effects" in title

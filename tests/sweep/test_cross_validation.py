@@ -11,6 +11,7 @@ import fedscale as fs
 from fedscale.report import fold_means_table
 from fedscale.report.dispatch import report_all
 from fedscale.report.options import ReportOptions
+from tests.support.inline_tune import without_figures
 
 pytestmark = pytest.mark.usefixtures("cache")
 KEYS = {"data.name": "rows.csv", "data.client": "site", "data.folds": 2, "rounds": 1}
@@ -72,6 +73,7 @@ def test_intervals_cover_the_folds_and_bands_count_seeds():
 
 
 @pytest.mark.slow
+@pytest.mark.final_table(computed=False)
 def test_tuning_never_sees_the_test_rows_of_its_fold(rows, without_ray, capsys):
     tested = fs.preset("fedavg", **KEYS).data.load().test.rows
     rows.loc[tested, ["f0", "f1"]] *= -50
@@ -84,7 +86,8 @@ def test_tuning_never_sees_the_test_rows_of_its_fold(rows, without_ray, capsys):
         by_fold = trials.sort_values("local.lr").groupby("data.fold")
         losses.append([each[["loss", "accuracy_mean"]].to_numpy().tolist() for _, each in by_fold])
     assert losses[0][0] == losses[1][0] and losses[0][1] != losses[1][1]
-    report_all("results", "rows")
+    with without_figures():
+        report_all("results", "rows")
     assert "from 2 searches" in capsys.readouterr().out
     assert fs.compare("results", "rows").to_frame("seeds").iloc[0, 0] == 1
 

@@ -3,6 +3,7 @@
 import os
 import re
 import shutil
+from contextlib import chdir, contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -16,7 +17,7 @@ from fedscale.store.parquet.listing import DamagedFileError
 from fedscale.store.parquet.schemas import SCHEMAS
 from fedscale.store.searches import baselines
 from fedscale.sweep.execution.outcomes import Outcome, classify
-from tests.support.inline_tune import without_figures
+from tests.support.inline_tune import inline_tune, without_figures
 from tests.support.small_sweeps import (
     SMALL,
     after_each_round,
@@ -28,7 +29,10 @@ from tests.support.small_sweeps import (
 )
 from tests.support.tiny_run import untimed
 
-pytestmark = pytest.mark.usefixtures("cache", "without_ray")
+pytestmark = [
+    pytest.mark.usefixtures("cache", "without_ray"),
+    pytest.mark.final_table(computed=False),
+]
 GRID = "scaffold rounds=3 eval_every=1 --seeds 0"
 METHOD = """
 import fedscale as fs
@@ -41,9 +45,22 @@ class Mine(fs.Algorithm):
 """
 
 
-@pytest.fixture(autouse=True)
-def small_shards(monkeypatch):
-    monkeypatch.setattr(state, "SHARD_BYTES", 64)
+@pytest.fixture(scope="module", autouse=True)
+def small_shards():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(state, "SHARD_BYTES", 64)
+        yield
+
+
+@pytest.fixture(scope="module")
+def stored(tmp_path_factory):
+    """A folder with the results of an interrupted sweep and of an undisturbed one."""
+    folder = tmp_path_factory.mktemp("stored")
+    with chdir(folder), inline_tune(table=False):
+        with interrupt_at(0, 3):
+            assert sweep(f"{GRID} --results interrupted") == 130
+        assert sweep(f"{GRID} --results undisturbed") == 0
+    return folder
 
 
 def truncate(path):
@@ -55,7 +72,6 @@ def first(pattern):
 
 
 @pytest.mark.slow_except("_live/*/rounds-*")
-@pytest.mark.final_table(computed=False)
 @pytest.mark.parametrize(
     "pattern",
     [
@@ -66,38 +82,33 @@ def first(pattern):
         "_state/*/*",
     ],
 )
-def test_a_run_with_a_damaged_file_starts_again_and_the_sweep_says_why(pattern, capsys):
-    with interrupt_at(0, 3):
-        sweep(GRID)
+def test_a_run_with_a_damaged_file_starts_again_and_the_sweep_says_why(pattern, stored, capsys):
+    shutil.copytree(stored / "interrupted", "results")
     truncate(path := first(f"s/{pattern}"))
     with after_each_round() as trained:
         assert sweep(GRID) == 0
     output = capsys.readouterr().out
     assert f"starts again, because {path} is damaged" in output and "retrying" not in output
     assert len(trained) == 3
-    assert sweep(f"{GRID} --results undisturbed") == 0
-    assert_same_runs("results/s", "undisturbed/s")
+    assert_same_runs("results/s", stored / "undisturbed/s")
 
 
 @pytest.mark.slow
-def test_damage_that_only_the_trial_finds_is_no_outage(capsys):
+def test_damage_that_only_the_trial_finds_is_no_outage(stored, capsys):
     assert classify(DamagedFileError("a: damaged")) is Outcome.EXCEPTION
-    with interrupt_at(0, 3):
-        sweep(GRID)
+    shutil.copytree(stored / "interrupted", "results")
     shard = max(
         Path("results").glob("s/_state/*/*"), key=lambda path: b"rows." in path.read_bytes()
     )
     shard.write_bytes(bytes(shard.stat().st_size))
     assert sweep(GRID) == 0
     assert re.search(f"started again, because .*{shard.name} is damaged", capsys.readouterr().out)
-    assert sweep(f"{GRID} --results undisturbed") == 0
-    assert_same_runs("results/s", "undisturbed/s")
+    assert_same_runs("results/s", stored / "undisturbed/s")
 
 
-def test_a_damaged_checkpoint_is_not_extended(capsys):
-    assert sweep(GRID) == 0
+def test_a_damaged_checkpoint_is_not_extended(stored, capsys):
+    shutil.copytree(stored / "undisturbed", "results")
     truncate(path := first("s/_state/*.safetensors"))
-    capsys.readouterr()
     assert sweep(GRID.replace("rounds=3", "rounds=4")) == 0
     output = capsys.readouterr().out
     assert f"because {path} is damaged" in output and "4 rounds in total" in output
@@ -165,23 +176,28 @@ SCENARIOS = {
     "finished": "sweep mine.py:Mine local.lr=0.1,0.01 rounds=1 --seeds 0 --name s "
     "--objective loss:min --label Mine=Ours",
     "interrupted": "sweep ssdfl rounds=2 eval_every=1 --seeds 0 --name s",
-    "search": "sweep fedavg local.lr=0.01..1:log rounds=1 --seeds 0 --name s --search optuna "
-    "--num-samples 2",
     "tuned": "sweep fedavg rounds=1 --seeds 0 --name s --tune 2",
     "single": "run scaffold rounds=1 --results results",
 }
 OWN_FILES = {
     "finished": "results/s/",
-    "interrupted": "_live|interim|_plan",
-    "search": "search",
+    "interrupted": "_live/#/clusters|interim|_plan",
     "tuned": "tuning|search|race|inherit",
-    "single": r"~#\.parquet",
+    "single": r"rounds/#~#\.parquet",
 }
 """The files that each scenario truncates. Reports only write figures, and never read them."""
+DISPENSABLE = [
+    r"/_revisions/",
+    r"/_(activity|code|legend|objective|order|plan|planned|race|search|tuning)\.\w+$"
+    r"|/_(commands|samples|source)/|/_lock$|/all-columns\.parquet$",
+]
+"""Groups of files that can all be truncated at once without a refusal or a changed result.
+
+A plain file is restored from its revision, so these two are in different groups.
+"""
 
 
 @pytest.mark.slow
-@pytest.mark.final_table(computed=False)  # `outcomes` makes the report.
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_each_kind_of_file_may_be_truncated(scenario, capsys):
     Path("mine.py").write_text(METHOD)
@@ -206,21 +222,38 @@ def test_each_kind_of_file_may_be_truncated(scenario, capsys):
     kinds = kinds_of_files()
     shutil.copytree("results", "intact")
     before = outcomes(folder, capsys)
-    assert command(repeat) == 0
-    after = outcomes(folder, capsys)
+    after = before
+    if scenario == "interrupted":
+        assert command(repeat) == 0
+        after = outcomes(folder, capsys)
     assert not any(isinstance(outcome, Refused) for outcome in after.values()), after
 
     paths = [path for kind, path in kinds.items() if re.search(OWN_FILES[scenario], kind)]
     assert paths
+    for pattern in DISPENSABLE:
+        if group := [path for path in paths if re.search(pattern, str(path))]:
+            with truncated(*group):
+                assert outcomes(folder, capsys) == before
+                assert command(repeat) == 0
+                assert outcomes(folder, capsys) == after
     for path in paths:
-        shutil.rmtree("results")
-        shutil.copytree("intact", "results")
+        if not re.search("|".join(DISPENSABLE), str(path)):
+            with truncated(path):
+                check_recovery(path, folder, repeat, before, after, capsys)
+
+
+@contextmanager
+def truncated(*paths):
+    """Restore the intact results, truncate some files, and name them in any error."""
+    shutil.rmtree("results")
+    shutil.copytree("intact", "results")
+    for path in paths:
         truncate(path)
-        try:
-            check_recovery(path, folder, repeat, before, after, capsys)
-        except Exception as error:
-            error.add_note(f"{path} was truncated")
-            raise
+    try:
+        yield
+    except Exception as error:
+        error.add_note(f"truncated: {', '.join(map(str, paths))}")
+        raise
 
 
 def check_recovery(path, folder, repeat, before, after, capsys):

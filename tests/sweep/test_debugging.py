@@ -38,6 +38,17 @@ class Talk(fs.Local):
             raise KeyError("missing")
         return super().train(me)
 """
+COLLECTING = """
+import gc
+
+from fedscale.regimes.server import Server
+
+
+class Collecting(Server):
+    def steps(self, run, client_stats, start):
+        gc.collect()  # This frees the failed calls of earlier runs, whose errors Ray could print.
+        yield from super().steps(run, client_stats, start)
+"""
 
 
 @pytest.fixture
@@ -150,6 +161,9 @@ def test_sweeps_and_workers_keep_output_and_refuse_breakpoints(talk, capsys, mon
 
     monkeypatch.setattr(sessions, "cpu_count", lambda: 2)
     monkeypatch.setattr(local, "cpu_count", lambda: 2)
+    monkeypatch.delenv("RAY_IGNORE_UNHANDLED_ERRORS", raising=False)
+    Path("collecting.py").write_text(COLLECTING)
+    talk["regime.name"] = "collecting.py:Collecting"
     actions = ["breakpoint", "raise", "print", "silent"]
     sweep = fs.Sweep("fedavg", grid={"local.action": actions}, overrides=talk, seeds=1, name="s")
     monkeypatch.delenv("PYTHONBREAKPOINT", raising=False)
@@ -172,24 +186,5 @@ def test_sweeps_and_workers_keep_output_and_refuse_breakpoints(talk, capsys, mon
     assert all(path in stdout for path in paths.values())
     with open(paths["print"]) as printed, open(paths["raise"]) as failed:
         lines = {f"[worker {w}] training in round {r}\n" for w in (0, 1) for r in (1, 2)}
-        assert {*printed} == lines
+        assert {*printed} == lines, "the failed runs leave no errors in later logs"
         assert 'raise KeyError("missing")' in failed.read()
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(600)
-def test_a_failed_run_leaves_no_errors_in_the_logs_of_later_runs(talk, monkeypatch):
-    from fedscale.cluster import local, sessions
-
-    monkeypatch.setattr(sessions, "cpu_count", lambda: 2)
-    monkeypatch.setattr(local, "cpu_count", lambda: 2)
-    monkeypatch.delenv("RAY_IGNORE_UNHANDLED_ERRORS", raising=False)
-    # With this many runs, the garbage collector frees some failed calls during a later run.
-    grid = {"local.action": ["raise", "print"]}
-    sweep = fs.Sweep("fedavg", grid=grid, overrides=talk, seeds=15, name="s")
-    sweep.run(address="local", workers=2)
-
-    assert len(sweep.runs) == 30
-    for run_id, action in zip(sweep.runs["run_id"], sweep.runs["local.action"], strict=True):
-        log = Path("results/s", logs.name(run_id)).read_text()
-        assert ("KeyError" in log) == (action == "raise"), log

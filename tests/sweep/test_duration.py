@@ -24,7 +24,7 @@ def plan(results, seeds):
 
 
 @pytest.mark.slow
-def test_estimate_times_a_few_steps_without_saved_runs(tmp_path, monkeypatch):
+def test_estimate_times_a_few_steps_without_saved_runs(tmp_path, monkeypatch, small_transformers):
     monkeypatch.setattr(duration, "BUDGET", 60.0)
     completed, estimate = duration.preview(plan(tmp_path, (0, 1)))
     assert completed == "0 of the runs are already complete"
@@ -33,7 +33,7 @@ def test_estimate_times_a_few_steps_without_saved_runs(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_estimate_uses_saved_runs_and_skips_completed_ones(tmp_path):
+def test_estimate_uses_saved_runs_and_skips_completed_ones(tmp_path, small_transformers):
     finish(orchestrator(config(workers=0), str(tmp_path)))
     completed, estimates = duration.preview(plan(tmp_path, (0, 1, 2)))
     estimate, computing = estimates.splitlines()[:2]

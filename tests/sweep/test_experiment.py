@@ -69,6 +69,7 @@ def test_the_kept_workers_do_not_count_against_the_free_memory(experiments, tmp_
 
 @pytest.mark.slow
 @pytest.mark.parametrize("error", [fs.ConfigError("no room"), KeyboardInterrupt()], ids=repr)
+@pytest.mark.final_table(computed=False)
 def test_an_error_between_the_stages_is_raised_and_the_sweep_resumes(
     error, experiments, tmp_path, monkeypatch, capsys
 ):

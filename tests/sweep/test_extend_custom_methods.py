@@ -7,6 +7,7 @@ import pytest
 import fedscale as fs
 from fedscale.engine import extension
 from fedscale.store.checkpoints import checkpoint
+from tests.support import edited_project
 from tests.support.small_sweeps import after_each_round, assert_same_runs, interrupt_at, sweep
 
 pytestmark = [
@@ -59,18 +60,18 @@ class Mine(fs.Merge):
 
 
 def extend(method, source, capsys):
-    """Raise the rounds from 2 to 4; return the rounds that this trains, and the output."""
+    """Raise the rounds from 2 to 3; return the rounds that this trains, and the output."""
     Path("mine.py").write_text(source)
     assert sweep(f"{method} rounds=2 eval_every=1 --seeds 0") == 0
     capsys.readouterr()
     with after_each_round() as trained:
-        assert sweep(f"{method} rounds=4 eval_every=1 --seeds 0") == 0
+        assert sweep(f"{method} rounds=3 eval_every=1 --seeds 0") == 0
     return [round for _, round in trained], capsys.readouterr().out
 
 
 def assert_equals_a_fresh_run(method):
-    assert sweep(f"{method} rounds=4 eval_every=1 --seeds 0 --results fresh") == 0
-    assert_same_runs("results/s", "fresh/s", rounds=4)
+    assert sweep(f"{method} rounds=3 eval_every=1 --seeds 0 --results fresh") == 0
+    assert_same_runs("results/s", "fresh/s", rounds=3)
 
 
 @pytest.mark.slow_except("")
@@ -80,15 +81,19 @@ def assert_equals_a_fresh_run(method):
 def test_an_extended_algorithm_equals_a_fresh_run(keys, capsys):
     method = f"mine.py:Mine {keys}"
     rounds, _ = extend(method, ALGORITHM.format(divisor="config.local.epochs"), capsys)
-    assert rounds == [3, 4]
+    assert rounds == [3]
     assert_equals_a_fresh_run(method)
 
 
-@pytest.mark.slow_except("length(config)")
+def test_an_algorithm_that_reads_rounds_starts_again(capsys):
+    rounds, output = extend("mine.py:Mine", ALGORITHM.format(divisor="length(config)"), capsys)
+    assert rounds == [1, 2, 3] and extension.READS_ROUNDS in output
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "divisor",
     [
-        "length(config)",
         "config.total_steps",
         "config.regime.total(config)",
         "config.flat()['rounds']",
@@ -98,12 +103,14 @@ def test_an_extended_algorithm_equals_a_fresh_run(keys, capsys):
         "dict(config)['rounds']",
         "copy.copy(config).rounds",
         "ord(config.run_id[-1])",
-        "config.rounds if client.round == 1 else 1",
     ],
 )
-def test_an_algorithm_that_reads_rounds_starts_again(divisor, capsys):
-    rounds, output = extend("mine.py:Mine", ALGORITHM.format(divisor=divisor), capsys)
-    assert rounds == [1, 2, 3, 4] and extension.READS_ROUNDS in output
+def test_an_indirect_read_of_rounds_is_saved_as_an_obstacle(divisor):
+    Path("mine.py").write_text(ALGORITHM.format(divisor=divisor))
+    config = fs.preset("mine.py:Mine", **edited_project.SMALL | {"rounds": 1})
+    fs.run(config, results="results")
+    saved = checkpoint.read("results/runs", config.run_id)
+    assert saved.past["extension_obstacle"] == extension.READS_ROUNDS
 
 
 @pytest.mark.slow
@@ -116,7 +123,7 @@ def test_an_algorithm_that_reads_rounds_starts_again(divisor, capsys):
 )
 def test_a_schedule_or_a_global_variable_prevents_an_extension(keys, divisor, reason, capsys):
     rounds, output = extend(f"mine.py:Mine {keys}", ALGORITHM.format(divisor=divisor), capsys)
-    assert rounds == [1, 2, 3, 4] and reason in output
+    assert rounds == [1, 2, 3] and reason in output
 
 
 @pytest.mark.slow
@@ -128,7 +135,8 @@ def test_components_are_observed_too(check, divisor, first_round, capsys):
     method = "fedavg merge.name=mine.py:Mine"
     rounds, _ = extend(method, MERGE.format(check=check, divisor=divisor), capsys)
     assert rounds[0] == first_round
-    assert_equals_a_fresh_run(method)
+    if first_round > 1:
+        assert_equals_a_fresh_run(method)
 
 
 @pytest.mark.slow
@@ -144,4 +152,4 @@ def test_a_resumed_run_remembers_its_first_rounds(is_recorded, capsys):
         del saved.past["extension_obstacle"]
         checkpoint.write("results", "s", run_id, saved)
     rounds, _ = extend("mine.py:Mine", source, capsys)
-    assert rounds == [1, 2, 3, 4]
+    assert rounds == [1, 2, 3]

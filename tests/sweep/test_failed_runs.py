@@ -30,7 +30,7 @@ class Faulty(fedscale.Local):
         return super().train(me)
 
 
-@pytest.mark.usefixtures("without_ray")
+@pytest.mark.usefixtures("without_ray", "small_transformers")
 @pytest.mark.slow
 def test_sweep_records_failed_and_diverged_runs_and_continues(tmp_path, capsys):
     sweep = Sweep(

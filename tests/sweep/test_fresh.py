@@ -1,5 +1,7 @@
 """`--fresh` deletes a completed run only after its replacement has finished."""
 
+import shutil
+from contextlib import chdir
 from pathlib import Path
 
 import pytest
@@ -7,6 +9,7 @@ import pytest
 import fedscale as fs
 from fedscale.engine.errors import ClientFailedError, DivergedError
 from fedscale.store.parquet import packs, reading
+from tests.support.inline_tune import inline_tune
 from tests.support.small_sweeps import (
     SMALL,
     after_each_round,
@@ -17,8 +20,27 @@ from tests.support.small_sweeps import (
     sweep,
 )
 
-pytestmark = pytest.mark.usefixtures("cache", "without_ray")
-GRID = "scaffold rounds=3 eval_every=1 --seeds 0-2"
+pytestmark = [
+    pytest.mark.usefixtures("cache", "without_ray"),
+    pytest.mark.final_table(computed=False),
+]
+GRID = "scaffold rounds=2 eval_every=1 --seeds 0-2"
+
+
+@pytest.fixture(scope="module")
+def undisturbed(tmp_path_factory):
+    """The folder of a completed sweep."""
+    project = tmp_path_factory.mktemp("undisturbed")
+    with chdir(project), inline_tune(table=False):
+        assert sweep(GRID) == 0
+    return project / "results/s"
+
+
+@pytest.fixture
+def before(undisturbed, cache):
+    """Copy the completed sweep into the test's folder, and return its attempts."""
+    shutil.copytree(undisturbed, "results/s")
+    return attempts("results/s")
 
 
 def attempts(folder):
@@ -46,28 +68,26 @@ def assert_one_copy_each(folder="results/s"):
 
 @pytest.mark.slow_except("True")
 @pytest.mark.parametrize("is_killed", [True, False])
-def test_an_interrupted_command_keeps_the_old_runs_and_resumes(is_killed, monkeypatch, capsys):
-    assert sweep(GRID) == sweep(f"{GRID} --results undisturbed") == 0
-    before = attempts("results/s")
+def test_an_interrupted_command_keeps_the_old_runs_and_resumes(
+    is_killed, before, undisturbed, monkeypatch, capsys
+):
     with interrupt_at(1, 2), monkeypatch.context() as patch:
         if is_killed:  # Nothing is tidied up.
             patch.setattr(packs, "pack", lambda *_: 0)
         assert sweep(f"{GRID} --fresh") == 130
     assert "2 runs keep their earlier results" in capsys.readouterr().out
     assert replaced(before) == [True, False, False]
-    assert_same_runs("results/s", "undisturbed/s")
+    assert_same_runs("results/s", undisturbed)
 
     with after_each_round() as trained:
         assert sweep(GRID) == 0
-    assert [round for _, round in trained] == [2, 3, 1, 2, 3]
+    assert [round for _, round in trained] == [2, 1, 2]
     assert replaced(before) == [True] * 3
-    assert_same_runs("results/s", "undisturbed/s")
+    assert_same_runs("results/s", undisturbed)
     assert_one_copy_each()
 
 
-def test_a_failed_replacement_keeps_the_old_run_and_is_reported(capsys):
-    assert sweep(GRID) == 0
-    before = attempts("results/s")
+def test_a_failed_replacement_keeps_the_old_run_and_is_reported(before, capsys):
     with raising(ValueError("a bug"), seed=1):
         assert sweep(f"{GRID} --fresh") == 1
     assert "failed: ValueError: a bug" in capsys.readouterr().out
@@ -76,13 +96,12 @@ def test_a_failed_replacement_keeps_the_old_run_and_is_reported(capsys):
 
     with after_each_round() as trained:  # A second `--fresh` also restarts the replacement.
         assert sweep(f"{GRID} --fresh") == 0
-    assert len(trained) == 9
+    assert len(trained) == 6
     assert_one_copy_each()
 
 
 @pytest.mark.slow
-def test_a_diverged_replacement_is_a_result():
-    assert sweep(GRID) == 0
+def test_a_diverged_replacement_is_a_result(before):
     with raising(DivergedError("the loss is NaN"), seed=1):
         assert sweep(f"{GRID} --fresh") == 0
     assert statuses("results/s") == ["completed", "diverged", "completed"]
@@ -90,13 +109,11 @@ def test_a_diverged_replacement_is_a_result():
 
 
 @pytest.mark.slow
-def test_a_replacement_can_be_watched_and_stopped(monkeypatch, capsys):
+def test_a_replacement_can_be_watched_and_stopped(before, monkeypatch, capsys):
     monkeypatch.setattr("fedscale.store.io.throttle.LOCAL_INTERVAL_S", 0)
-    assert sweep(GRID) == 0
-    before = attempts("results/s")
 
     def steer(run, round):
-        if (run.seed, round) == (1, 2):
+        if (run.seed, round) == (1, 1):
             command("watch results --once")
             command(f"runs stop results {run.run_id}")
 
@@ -107,9 +124,11 @@ def test_a_replacement_can_be_watched_and_stopped(monkeypatch, capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("error", [KeyboardInterrupt(), ValueError("a bug")])
-def test_a_tuned_sweep_keeps_its_table_until_it_is_replaced(error):
-    tuned = "fedavg rounds=2 eval_every=1 --tune 2 --seeds 0"
+@pytest.mark.parametrize(
+    ("error", "tuner"), [(KeyboardInterrupt(), "race"), (ValueError("a bug"), "tpe")]
+)
+def test_a_tuned_sweep_keeps_its_table_until_it_is_replaced(error, tuner):
+    tuned = f"fedavg rounds=2 eval_every=1 --tune 2 --tuner {tuner} --seeds 0"
     assert sweep(tuned) == 0
     folders = sorted(path.parent for path in Path("results").glob("s*/runs"))
     before = [attempts(folder) for folder in folders]
@@ -127,8 +146,8 @@ def test_a_tuned_sweep_keeps_its_table_until_it_is_replaced(error):
 
 @pytest.mark.slow
 def test_the_trials_of_a_replaced_search_go_when_the_new_one_has_finished():
-    search = "fedavg local.lr=0.01..1:log rounds=2 --seeds 0 --search optuna --num-samples"
-    assert sweep(f"{search} 3") == 0
+    search = "fedavg local.lr=0.01..1:log rounds=1 --seeds 0 --search optuna --num-samples"
+    assert sweep(f"{search} 2") == 0
     assert sweep(f"{search} 1 --fresh") == 0
     assert len(attempts("results/s")) == 1
 

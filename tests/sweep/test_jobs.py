@@ -31,7 +31,10 @@ SMALL = {"backbone.name": "linear", "data.name": "synthetic", "data.clients": 2,
 SMALL |= {"data.train_size": 80, "data.test_size": 20, "eval_every": 1, "data.partition": "iid"}
 WORDS = [f"{key}={value}" for key, value in SMALL.items()]
 
-pytestmark = pytest.mark.usefixtures("without_ray", "cache")
+pytestmark = [
+    pytest.mark.usefixtures("without_ray", "cache"),
+    pytest.mark.final_table(computed=False),
+]
 
 
 @pytest.fixture

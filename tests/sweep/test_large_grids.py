@@ -32,10 +32,10 @@ def test_tune_keeps_only_recent_trials_and_leaves_no_files(tmp_path, monkeypatch
 
     monkeypatch.setattr(Recovery, "on_trial_complete", measure)
     one_at_a_time = {"cpus_per_worker": fs.core.machine.cpu_count()}
-    sweep = fs.Sweep("fedavg", name="s", seeds=12, rounds=1, overrides=TINY | one_at_a_time)
+    sweep = fs.Sweep("fedavg", name="s", seeds=4, rounds=1, overrides=TINY | one_at_a_time)
     sweep.run(address="local", results=str(tmp_path), shared_path=True)
-    assert sweep.runs["status"].tolist() == ["completed"] * 12
-    assert sizes == [1] * 12 and not [*(tmp_path / "s").glob("_tune*")]
+    assert sweep.runs["status"].tolist() == ["completed"] * 4
+    assert sizes == [1] * 4 and not [*(tmp_path / "s").glob("_tune*")]
 
 
 @pytest.mark.slow

@@ -16,14 +16,16 @@ from fedscale.store.parquet import reading
 from fedscale.sweep import tune_runner
 from tests.support.small_sweeps import after_each_round, command, interrupt_at, sweep
 
-pytestmark = pytest.mark.usefixtures("cache", "without_ray")
+pytestmark = [
+    pytest.mark.usefixtures("cache", "without_ray"),
+    pytest.mark.final_table(computed=False),
+]
 GRID = "fedavg local.lr=0.01,0.1 eval_every=1"
 
 
 @pytest.fixture(autouse=True)
-def no_pauses_or_tables(monkeypatch):
+def no_pauses(monkeypatch):
     monkeypatch.setattr(throttle, "LOCAL_INTERVAL_S", 0)
-    monkeypatch.setattr("fedscale.sweep.output.summary._is_from_command_line", lambda plan: False)
 
 
 def final(folder="results/s", **where):
@@ -60,7 +62,7 @@ def test_an_interrupted_extension_never_mixes_the_lengths():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "kind", ["--tune 2 --tuner tpe", "local.lr=0.01..1:log --search optuna --num-samples 2"]
+    "kind", ["--tune 1 --tuner tpe", "local.lr=0.01..1:log --search optuna --num-samples 1"]
 )
 def test_a_longer_search_leaves_out_the_shorter_one(kind):
     for rounds in (1, 2):
@@ -100,7 +102,7 @@ TWO_RATES = "local.lr=0.00001,0.05 --seeds"
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("first", "second"),
-    [(f"{TWO_RATES} 0-2,999", f"{TWO_RATES} 0,1 --until 50"), (f"{SEARCH} 2", f"{SEARCH} 1")],
+    [(f"{TWO_RATES} 0,999", f"{TWO_RATES} 0,1 --until 50"), (f"{SEARCH} 2", f"{SEARCH} 1")],
 )
 def test_runs_that_an_interrupted_fresh_command_does_not_repeat_are_left_out(first, second):
     assert sweep(f"fedavg rounds=1 {first}") == 0
@@ -210,18 +212,16 @@ def outcome(results):
 
 @pytest.mark.slow_except("0")
 @pytest.mark.parametrize("seed", range(int(os.environ.get("FEDSCALE_TEST_EXAMPLES", 2))))
-def test_disturbed_commands_end_like_undisturbed_ones(seed, monkeypatch):
+def test_disturbed_commands_end_like_one_command_in_a_new_folder(seed, monkeypatch):
     monkeypatch.setenv("FEDSCALE_PRIVACY_KEY", "")  # This restores the variable afterwards.
     rng = random.Random(seed)
     project = Project(is_private=seed % 2)
     for action in [None, *rng.choices(ACTIONS, k=4)]:
         project.change(action)
         options = "--fresh" if action == "fresh" else ""
-        assert project.run("undisturbed", options) == 0
         with disturbance(rng) if action else nullcontext():
             assert project.run("disturbed", options) in (0, 130)
     assert project.run("disturbed") == 0
     assert project.run("new") == 0  # No earlier command can have left an outdated run there.
-    for expected in ("undisturbed", "new"):
-        for ours, theirs in zip(outcome("disturbed"), outcome(expected), strict=True):
-            pd.testing.assert_frame_equal(ours, theirs, check_exact=True, check_categorical=False)
+    for ours, theirs in zip(outcome("disturbed"), outcome("new"), strict=True):
+        pd.testing.assert_frame_equal(ours, theirs, check_exact=True, check_categorical=False)

@@ -21,6 +21,7 @@ from fedscale.sweep.planning.plan import Plan
 from fedscale.sweep.tune_runner import TuneRunner
 
 SMALL = {"data.clients": 4, "data.train_size": 40, "data.test_size": 10, "rounds": 1}
+SMALL |= {"backbone.name": "linear"}
 ARGUMENTS = ["fedavg", "--address", "local", *(f"{key}={value}" for key, value in SMALL.items())]
 
 

@@ -16,6 +16,7 @@ from fedscale.sweep.options import run_command
 from fedscale.sweep.planning.plan import Plan
 from fedscale.sweep.tuning.pareto_study import ParetoStudy
 from tests.support import grids
+from tests.support.inline_tune import without_figures
 from tests.support.summaries import figures_of
 
 BOTH = "accuracy,total_bytes_sent"
@@ -127,6 +128,7 @@ class Fragile(fs.Algorithm):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("budgets", [[0], [3, 6]], ids=["grid", "resumed search"])
+@pytest.mark.final_table(computed=False)
 def test_a_sweeps_front_equals_that_of_its_stored_runs(budgets, tmp_path, without_ray, capsys):
     grid = {"rounds": [1, 2, 4], "local.lr": [0.001, 0.1]}
     settings = {key: value for key, value in SMALL.items() if key not in grid}
@@ -149,7 +151,8 @@ def test_a_sweeps_front_equals_that_of_its_stored_runs(budgets, tmp_path, withou
         assert np.allclose(told, sorted(points.values()))
         assert len(figures_of(study)) == 1
     else:
-        assert not run_command(cli, ["report", str(tmp_path)])
+        with without_figures():
+            assert not run_command(cli, ["report", str(tmp_path)])
         assert f"Pareto front, {len(front)} of 4" in capsys.readouterr().out
         saved = pd.read_csv(tmp_path / "figures/p_pareto.csv")
         assert saved["total_bytes_sent"].tolist() == front["total_bytes_sent"].tolist()

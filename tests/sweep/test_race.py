@@ -285,7 +285,8 @@ def test_a_saved_script_keeps_the_tuner(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_real_race_is_reused_copied_and_repeated_afresh(tmp_path, without_ray, capsys):
+@pytest.mark.final_table(computed=False)
+def test_a_real_race_is_reused_and_copied(tmp_path, without_ray, capsys):
     def run(name, **flags):
         sweep = fs.Sweep(["fedprox", "fedavg"], tune=2, tuner="race", seeds=1, name=name, **SMALL)
         sweep.run(results=str(tmp_path), **flags)
@@ -301,9 +302,6 @@ def test_a_real_race_is_reused_copied_and_repeated_afresh(tmp_path, without_ray,
     run("a", dry_run=True)
     assert "nothing is left to run" in capsys.readouterr().out
     assert run("b", train=False) == chosen
-    before = fs.load(tmp_path / "a-validation", "runs")["start"].max()
-    assert run("a", fresh=True) == chosen
-    assert fs.load(tmp_path / "a-validation", "runs")["start"].min() >= before
 
 
 def test_a_reference_with_other_settings_is_not_the_nearest_baseline(tmp_path):

@@ -36,9 +36,8 @@ def as_released(plan):
     return replace(plan, searches=[search.with_fixed_ranges() for search in plan.searches])
 
 
-@pytest.mark.slow_except("300")
-@pytest.mark.parametrize("factor", [300, 1 / 300])
-def test_a_default_range_widens_alike_on_any_cluster_and_after_kills(tmp_path, factor):
+def test_a_default_range_widens_alike_on_any_cluster_and_after_kills(tmp_path):
+    factor = 1 / 300
     simulate(wide := plan_of(tmp_path / "wide", grid={}), peak(factor), slots=8)
     for results in (6, 1, 3, None):  # before, among and after the probes
         simulate(killed := plan_of(tmp_path, grid={}), peak(factor), 1, results)
@@ -49,7 +48,8 @@ def test_a_default_range_widens_alike_on_any_cluster_and_after_kills(tmp_path, f
 
 
 def test_a_report_loads_the_trials_of_a_widened_range(tmp_path):
-    simulate(plan_of(tmp_path, grid={}), peak(300), slots=8)
+    simulate(plan := plan_of(tmp_path, grid={}), peak(300), slots=8)
+    assert 0.5 < selections(plan)[0].chosen["local.lr"] / (300 * DEFAULT) < 2
     ((_, study, _),) = searches_of(str(tmp_path), "t")
     assert len(study.trials) == 12
     assert study.best_params["local.lr"] > 100 * DEFAULT

@@ -11,13 +11,12 @@ from fedscale.sweep import Request
 from fedscale.sweep.planning.plan import Plan
 from fedscale.sweep.trial import Trial
 
-SMALL = {"data.name": "synthetic", "data.synthetic_samples": 300, "backbone.name": "linear"}
-SMALL |= {"data.clients": 2, "data.partition": "iid", "rounds": 2, "eval_every": 1}
+SMALL = {"data.name": "synthetic", "data.synthetic_samples": 120, "backbone.name": "linear"}
+SMALL |= {"data.clients": 2, "data.partition": "iid", "eval_every": 1}
 SEARCHES = {
-    "tpe": ({"tune": 4, "tuner": "tpe"}, {}),
-    "race": ({"tune": 3, "tuner": "race"}, {}),
-    "pruned": ({"tune": 4}, {"prune": "halving"}),
-    "penalty": ({"search": 4, "penalty": 0.0}, {}),
+    "race": ({"tune": 2, "tuner": "race", "rounds": 1}, {}),
+    "pruned": ({"tune": 3, "tuner": "tpe", "rounds": 2}, {"prune": "halving"}),
+    "penalty": ({"search": 3, "penalty": 0.0, "rounds": 1}, {}),
 }
 
 
@@ -55,14 +54,14 @@ def run_sweep(results, kind, failing=(), **options):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", SEARCHES)
-def test_failed_trials_are_repeated_until_the_cause_is_removed(kind, started, tmp_path):
+@pytest.mark.parametrize(("kind", "failures"), [("race", 1), ("pruned", 2), ("penalty", 1)])
+def test_failed_trials_are_repeated_until_the_cause_is_removed(kind, failures, started, tmp_path):
     expected = run_sweep(tmp_path / "healthy", kind)
-    failing = started[:2]
+    failing = started[:failures]
     results = tmp_path / "faulty"
     disturbed = run_sweep(results, kind, failing)
     assert disturbed != expected
-    assert all(selection.failed_trials == 2 for selection in disturbed[1])
+    assert all(selection.failed_trials == failures for selection in disturbed[1])
 
     started.clear()
     assert run_sweep(results, kind, failing) == disturbed
@@ -79,7 +78,7 @@ def test_a_failed_finalist_is_counted_in_the_table_and_repeated(started, tmp_pat
     finalist = next(run_id for run_id in started if "-s1001-" in run_id)
     run_sweep(tmp_path / "faulty", "race", [finalist])
     table = fs.compare(str(tmp_path / "faulty"), "s")
-    assert "1 of 3 tuning trials failed" in " ".join(str(table).split())
+    assert "1 of 2 tuning trials failed" in " ".join(str(table).split())
     assert run_sweep(tmp_path / "faulty", "race") == expected
 
 

@@ -42,6 +42,7 @@ def untimed(monkeypatch):
 @pytest.mark.slow_except("fedavg")
 @pytest.mark.usefixtures("without_ray", "untimed")
 @pytest.mark.parametrize("method", METHODS)
+@pytest.mark.final_table(computed=False)
 def test_the_preview_is_within_a_factor_of_the_stored_size(method, tmp_path, capsys):
     sweep = fs.Sweep(method, seeds=2, overrides=SMALL | METHODS[method])
     sweep.run(results=str(tmp_path), dry_run=True)
@@ -126,6 +127,7 @@ def test_a_bucket_gets_no_warning_and_an_unknown_model_no_guess(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("without_ray")
+@pytest.mark.final_table(computed=False)
 def test_the_advised_command_frees_the_disk_between_two_parts(monkeypatch, tmp_path, capsys):
     def run(seeds):
         fs.Sweep("fedavg", seeds=seeds, name="s", overrides=SMALL).run(results=str(tmp_path))

@@ -1,6 +1,7 @@
 """A sweep refuses misspelled keys, and its command line selects methods, cases and folds."""
 
 import shlex
+from itertools import cycle
 
 import numpy as np
 import pandas as pd
@@ -65,26 +66,35 @@ def test_every_script_refuses_an_unknown_key(plan_of, script, cache, tmp_path):
     assert "local.lrr=" in message and "did you mean local.lr?" in message
 
 
-@pytest.mark.slow_except("ssdfl_periods")
-@pytest.mark.parametrize("script", shipped.scripts())
+OTHER_COMPONENTS = {
+    "graph": {"graph.name": "ring"},
+    "merge": {"merge.name": "median"},
+    "data": {"data.name": "table.csv", "backbone.name": "mlp"},
+}
+
+
+@pytest.mark.slow_except("ssdfl_periods-*", "ssdfl_server-*", "ssdfl_size-*")
+@pytest.mark.parametrize(
+    ("script", "component"), list(zip(sorted(shipped.scripts()), cycle(OTHER_COMPONENTS)))
+)
 def test_every_script_takes_other_components_or_names_the_typed_one(
-    plan_of, script, cache, tmp_path
+    plan_of, script, component, cache, tmp_path
 ):
     inputs = local_inputs(script, tmp_path)
-    commands = [{"graph.name": "ring"}, {"merge.name": "median"}]
-    if not inputs:
+    if inputs and component == "data":  # These inputs replace the data already.
+        component = "merge"
+    if component == "data":
         rows = np.arange(8000)
         table = {"x": np.sin(rows), "label": rows % 10, "client": rows // 800}
         pd.DataFrame(table).to_csv("table.csv", index=False)
-        commands.append({"data.name": "table.csv", "backbone.name": "mlp"})
-    for settings in commands:
-        words = " ".join(f"{key}={value}" for key, value in settings.items())
-        plan = plan_of(f"{script} {words} {inputs}")
-        if isinstance(plan, str):
-            cause = plan.splitlines()[-1].partition(";")[0]
-            assert any(value in cause for value in settings.values())
-        else:
-            assert any(settings.items() <= run.flat().items() for run in plan.every)
+    settings = OTHER_COMPONENTS[component]
+    words = " ".join(f"{key}={value}" for key, value in settings.items())
+    plan = plan_of(f"{script} {words} {inputs}")
+    if isinstance(plan, str):
+        cause = plan.splitlines()[-1].partition(";")[0]
+        assert any(value in cause for value in settings.values())
+    else:
+        assert any(settings.items() <= run.flat().items() for run in plan.every)
 
 
 @pytest.mark.parametrize(
@@ -152,8 +162,14 @@ def test_a_command_selects_methods_and_cases(plan_of, words, methods, cases):
     assert plan.run_ids < plan_of("ssdfl_taua").run_ids
 
 
-@pytest.mark.parametrize("sweep", ["fedavg", "dfrost_eps merge.epsilon=0.1"])
-@pytest.mark.parametrize("text, folds", [("0-2", {0, 1, 2}), ("0,3-4", {0, 3, 4}), ("1-1", {1})])
+@pytest.mark.parametrize(
+    "sweep, text, folds",
+    [
+        ("fedavg", "0-2", {0, 1, 2}),
+        ("fedavg", "1-1", {1}),
+        ("dfrost_eps merge.epsilon=0.1", "0,3-4", {0, 3, 4}),
+    ],
+)
 def test_folds_are_listed_like_seeds(plan_of, sweep, text, folds):
     plan = plan_of(f"{sweep} data.folds=5 data.fold={text}")
     for label in {label for _, label in plan.grid}:

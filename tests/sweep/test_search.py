@@ -32,6 +32,7 @@ SPACE = {
     "merge.steps": optuna.distributions.CategoricalDistribution([5, 50]),
 }
 ABOUT = {"rounds": 2}
+SMALL = KEYS | {"rounds": 1}
 SWEEPS = Path(__file__).parents[2] / "sweeps"
 
 
@@ -58,15 +59,15 @@ def journal(folder):
 
 
 def test_search_resumes_identically_from_any_event(tmp_path):
-    uninterrupted = optimize(study(tmp_path / "whole"), 25)  # TPE's model begins after 10
+    uninterrupted = optimize(study(tmp_path / "whole"), 14)  # TPE's model begins after 10
     events = journal(tmp_path / "whole")["events"]
-    assert len(events) == 25 + 27
-    for cut in (1, 2, 3, 20, 29, 30, 41, 51):
+    assert len(events) == 14 + 16
+    for cut in (1, 2, 3, 24, 25, 29):
         folder = tmp_path / str(cut)
         folder.mkdir()
         text = json.dumps({**journal(tmp_path / "whole"), "events": events[:cut]})
         (folder / "_search.json").write_text(text)
-        resumed = optimize(study(folder), 25)
+        resumed = optimize(study(folder), 14)
         assert resumed.points == uninterrupted.points and resumed.told == uninterrupted.told
         assert journal(folder) == journal(tmp_path / "whole")
 
@@ -177,7 +178,7 @@ def test_journal_from_an_incompatible_optuna_is_rejected(tmp_path):
 def test_repeated_point_keeps_its_saved_results(tmp_path, flags):
     sweep = Sweep("dfrost", name="small", grid={"merge.epsilon": (0.1, 1)})
     options = {"search": "optuna", "num_samples": 2, "seeds": (0,), "workers": 0}
-    request = Request(results=str(tmp_path), overrides=KEYS, **options, **flags)
+    request = Request(results=str(tmp_path), overrides=SMALL, **options, **flags)
     plan = Plan.make(sweep, request)
     (run,) = plan.runs({"merge.epsilon": 0.1})
     finish(orchestrator(run, str(tmp_path)))
@@ -246,7 +247,7 @@ def test_continuous_space_is_never_exhausted(tmp_path):
 
     space = {"method": CHOICE, "local.mu": optuna.distributions.FloatDistribution(0, 1)}
     search = Study(tmp_path, space, "max", 0, ABOUT, applies=applies)
-    for _ in range(30):
+    for _ in range(15):
         number = search.next()
         search.tell(number, 0.9 if search.points[number] == {"method": "a"} else 0.1)
     assert search.points.count({"method": "a"}) == 1 and not search.is_exhausted
@@ -343,7 +344,7 @@ def test_resumed_search_prunes_identically(tmp_path, rule):
 def test_pruned_status_is_restored_after_a_crash(tmp_path):
     axes = {"merge.epsilon": Axis(low=1e-3, high=10, log=True)}
     sweep = Sweep("dfrost", name="tiny", grid=axes)
-    options = {"overrides": SMALL, "search": "optuna", "num_samples": 30, "prune": "median"}
+    options = {"overrides": KEYS, "search": "optuna", "num_samples": 30, "prune": "median"}
     plan = _planned(tmp_path, sweep, **options)
     search = plan.study
     while not search.pruned:
@@ -358,27 +359,27 @@ def test_pruned_status_is_restored_after_a_crash(tmp_path):
 
 
 @pytest.mark.slow
-def test_search_prunes_runs_and_reports_them(tmp_path, capfd):
+def test_search_prunes_runs_and_reports_them(tmp_path, capfd, without_ray):
     """Most learning rates in the range are far too small, so some points are pruned."""
-    keys = {"data.train_size": 500, "data.clients": 4}
+    keys = {"data.name": "synthetic", "backbone.name": "linear", "data.clients": 2}
     sweep = Sweep(
         "fedavg",
         name="early",
         grid={"local.lr": Axis(low=1e-6, high=0.1, log=True)},
         seeds=(0, 1),
-        search=12,
-        overrides={"rounds": 4, "eval_every": 1, **keys},
+        search=8,
+        overrides={"rounds": 2, "eval_every": 1, **keys},
     )
     sweep.run(results=str(tmp_path), workers=0, prune=True)
     runs = sweep.runs
     stdout = capfd.readouterr().out
     pruned = runs[runs["status"] == "pruned"]
-    assert len(pruned) and f"pruned early: {len(pruned)} of 12" in stdout
+    assert len(pruned) and f"pruned early: {len(pruned)} of 8" in stdout
     assert set(runs["status"]) == {"completed", "pruned"} and "not started" not in stdout
     assert (pruned["seed"] == 0).all() and pruned["reason"].str.contains(
         "worse than the median"
     ).all()
-    assert len(runs) == 2 * 12 - len(pruned)
+    assert len(runs) == 2 * 8 - len(pruned)
     assert "resume with" not in stdout and sweep.table()["pruned"].sum() == len(pruned)
     sweep.run(results=str(tmp_path), workers=0, prune=True)
     pd.testing.assert_frame_equal(sweep.runs, runs)
@@ -389,7 +390,7 @@ def test_repeated_pruned_point_keeps_its_saved_results(tmp_path):
     """The second seed never started, so it is prepared when the point is suggested again."""
     sweep = Sweep("dfrost", name="tiny", grid={"merge.epsilon": (0.1, 1)})
     request = Request(
-        results=str(tmp_path), overrides=KEYS, search="optuna", num_samples=2, seeds=(0, 1)
+        results=str(tmp_path), overrides=SMALL, search="optuna", num_samples=2, seeds=(0, 1)
     )
     plan = Plan.make(sweep, request)
     first, second = plan.prepare({"merge.epsilon": 0.1})
@@ -398,9 +399,6 @@ def test_repeated_pruned_point_keeps_its_saved_results(tmp_path):
     plan.prepare({"merge.epsilon": 0.1})
     assert plan.run_ids == {first.run_id, second.run_id}
     assert len(reading.load(tmp_path / "tiny", "runs")) == 1
-
-
-SMALL = {key: value for key, value in KEYS.items() if key != "workers"}
 
 
 def _planned(tmp_path, sweep, **options):

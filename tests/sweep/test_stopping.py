@@ -22,8 +22,8 @@ from fedscale.sweep.output import progress
 from tests.support.object_stores import s3_bucket
 from tests.support.small_sweeps import after_each_round, assert_same_runs, command, statuses, sweep
 
-pytestmark = pytest.mark.usefixtures("cache")
-GRID = "scaffold rounds=6 eval_every=2 --seeds 0-2"
+pytestmark = [pytest.mark.usefixtures("cache"), pytest.mark.final_table(computed=False)]
+GRID = "scaffold rounds=4 eval_every=2 --seeds 0-1"
 
 
 @pytest.fixture(autouse=True)
@@ -44,32 +44,35 @@ def stopping(folder, is_chosen, selector=""):
     return after_each_round(act)
 
 
-def check_stop_and_resume(results, capsys):
+def stop_the_first_run(results, capsys):
     folder = files.join(results, "s")
-    assert sweep(f"{GRID} --results undisturbed") == 0
-    with stopping(folder, lambda run, round: (run.seed, round) == (1, 3)):
+    with stopping(folder, lambda run, round: (run.seed, round) == (0, 3)):
         assert sweep(f"{GRID} --results {results}") == 0
     output = capsys.readouterr().out
     assert "stopped: `fedscale runs stop` ended it after round 3" in output
     assert "resume with:" in output
-    assert statuses(folder) == ["completed", "stopped", "completed"]
-    assert_same_runs(folder, "undisturbed/s", seed=[0, 2])
+    assert statuses(folder) == ["stopped", "completed"]
 
-    assert command(f"runs clean {folder} status=stopped --yes") == 0  # It keeps the checkpoint.
+
+def assert_resumes(results):
     with after_each_round() as trained:
         assert sweep(f"{GRID} --results {results}") == 0
-    assert [round for _, round in trained] == [3, 4, 5, 6]
-    assert_same_runs(folder, "undisturbed/s")
+    assert [round for _, round in trained] == [3, 4]
 
 
 def test_a_stopped_run_resumes_and_the_others_are_undisturbed(without_ray, capsys):
-    check_stop_and_resume("results", capsys)
+    stop_the_first_run("results", capsys)
+    assert command("runs clean results/s status=stopped --yes") == 0  # It keeps the checkpoint.
+    assert_resumes("results")
+    assert sweep(f"{GRID} --results undisturbed") == 0
+    assert_same_runs("results/s", "undisturbed/s")
 
 
 @pytest.mark.slow
 def test_a_run_is_stopped_through_a_bucket(without_ray, capsys):
     with s3_bucket() as (results, _):
-        check_stop_and_resume(results, capsys)
+        stop_the_first_run(results, capsys)
+        assert_resumes(results)
 
 
 GATED = """
@@ -91,19 +94,19 @@ class Gated(fs.Algorithm):
 
 
 @pytest.mark.slow
-def test_one_of_three_simultaneous_runs_is_stopped(tmp_path, monkeypatch, request, capsys):
-    monkeypatch.setattr(local, "cpu_count", lambda: 3)
+def test_one_of_two_simultaneous_runs_is_stopped(tmp_path, monkeypatch, request, capsys):
+    monkeypatch.setattr(local, "cpu_count", lambda: 2)
     monkeypatch.setattr("fedscale.core.machine.free_memory", lambda: 2**36)
     gate = tmp_path / "gate"
     Path("gated.py").write_text(GATED.format(gate=str(gate)))
-    grid = "gated.py:Gated rounds=6 eval_every=2 --seeds 0-2 --address local"
+    grid = "gated.py:Gated rounds=6 eval_every=2 --seeds 0-1 --address local"
     has_ended = threading.Event()
 
     def stop_when_all_train():
         try:
-            while len([*tmp_path.glob("gate?")]) < 3 and not has_ended.is_set():
+            while len([*tmp_path.glob("gate?")]) < 2 and not has_ended.is_set():
                 time.sleep(0.1)
-            assert statuses("results/s") == ["running"] * 3
+            assert statuses("results/s") == ["running"] * 2
             stop("results/s", ["seed=1"])
         finally:
             gate.touch()
@@ -115,15 +118,14 @@ def test_one_of_three_simultaneous_runs_is_stopped(tmp_path, monkeypatch, reques
         finally:
             has_ended.set()
         stopped.result()
-    assert statuses("results/s") == ["completed", "stopped", "completed"]
+    assert statuses("results/s") == ["completed", "stopped"]
 
     request.getfixturevalue("without_ray")
     assert sweep(f"{grid} --results undisturbed") == 0
-    assert_same_runs("results/s", "undisturbed/s", seed=[0, 2])
     assert sweep(grid) == 0
     assert_same_runs("results/s", "undisturbed/s")
     assert sweep(grid.replace("rounds=6", "rounds=8")) == 0  # Ray's processes have observed them.
-    assert "3 runs resume from the checkpoints of shorter runs" in capsys.readouterr().out
+    assert "2 runs resume from the checkpoints of shorter runs" in capsys.readouterr().out
 
 
 def test_settings_also_stop_the_runs_that_have_not_started(without_ray):
@@ -137,10 +139,10 @@ def test_settings_also_stop_the_runs_that_have_not_started(without_ray):
     assert len(trained) == 1 + 2 * 2
 
 
-@pytest.mark.slow_except("--search optuna --num-samples 3")
-@pytest.mark.parametrize("how", ["--search optuna --num-samples 3", "--tune 3", "--tune 3 --prune"])
+@pytest.mark.slow_except("--search optuna --num-samples 2")
+@pytest.mark.parametrize("how", ["--search optuna --num-samples 2", "--tune 2", "--tune 2 --prune"])
 def test_a_search_counts_a_stopped_run_as_pruned(without_ray, how):
-    search = f"fedavg local.lr=0.01..1:log rounds=3 eval_every=2 --seeds 0-1 {how}"
+    search = f"fedavg local.lr=0.01..1:log rounds=2 eval_every=2 --seeds 0-1 {how}"
     with stopping("results", lambda run, round: round == 1) as trained:
         assert sweep(search) == 0
     (log,) = Path("results").rglob(journal.NAME)

@@ -14,6 +14,7 @@ from fedscale.sweep.planning import reuse
 from tests.models.test_kept_classifier import ROTATED, configure, export
 
 SMALL = {"data.name": "synthetic", "backbone.name": "linear", "data.clients": 2, "rounds": 1}
+SMALL |= {"data.synthetic_samples": 120}
 WORDS = " ".join(f"{key}={value}" for key, value in SMALL.items())
 
 
@@ -55,7 +56,7 @@ def test_an_earlier_failure_is_explained_but_does_not_fail_the_command(command, 
 
 
 @pytest.mark.slow
-def test_the_transport_note_covers_the_values_of_an_earlier_command(command):
+def test_the_transport_note_covers_the_values_of_an_earlier_command(command, small_transformers):
     words = "rounds=2 local.steps=1 data.clients=4 graph.degree=2 data.train_size=40 merge.steps=5"
     words += " data.test_size=20 data.eval_size=0 backbone.weights=random --seeds 0 --name eps"
     command(f"dfrost {words} merge.epsilon=0.01,0.5")
@@ -63,6 +64,7 @@ def test_the_transport_note_covers_the_values_of_an_earlier_command(command):
     assert "collapsed the prompts at merge.epsilon=0.5" in said
 
 
+@pytest.mark.final_table(computed=False)
 def test_a_dry_run_counts_the_runs_that_it_would_copy(command, tmp_path):
     command(f"fedavg {WORDS} local.lr=0.03 --seeds 0 --name first")
     second = f"fedavg {WORDS} local.lr=0.03,0.1 --seeds 0 --name second"
@@ -73,6 +75,7 @@ def test_a_dry_run_counts_the_runs_that_it_would_copy(command, tmp_path):
 
 
 @pytest.mark.parametrize("tuner", ["tpe", pytest.param("race", marks=pytest.mark.slow)])
+@pytest.mark.final_table(computed=False)
 def test_a_dry_run_counts_the_tuning_trials_that_it_would_copy(command, tuner, tmp_path):
     start = f"fedavg {WORDS} --tune 2 --tuner {tuner} --seeds 0"
     assert re.search(r"[1-9] validation runs", command(f"{start} --name second --dry-run"))
@@ -84,6 +87,7 @@ def test_a_dry_run_counts_the_tuning_trials_that_it_would_copy(command, tuner, t
 
 
 @pytest.mark.slow
+@pytest.mark.final_table(computed=False)
 def test_a_run_that_two_searches_propose_is_printed_once(command):
     said = command(f"fedavg,{__file__}:Forgetful {WORDS} --tune 2 --tuner race --seeds 0")
     lines = re.findall(r"run (\d+)/(\d+): (.*seed=10\d\d):", said)

@@ -33,12 +33,6 @@ def command(results, *flags, keys=SMALL):
     return [sys.executable, SCRIPT, *places, "--seeds", "0", *flags, *keys]
 
 
-def run(results, *flags, keys=SMALL):
-    return subprocess.run(
-        command(results, *flags, keys=keys), capture_output=True, text=True, timeout=280
-    )
-
-
 @pytest.fixture
 def run_in_process(monkeypatch, capsys):
     """Return a function that runs the script in this process and returns its status and output."""
@@ -55,7 +49,7 @@ def run_in_process(monkeypatch, capsys):
 @pytest.fixture(scope="module")
 def grid(tmp_path_factory):
     results = tmp_path_factory.mktemp("a folder with spaces") / "results"
-    return results, run(results)
+    return results, subprocess.run(command(results), capture_output=True, text=True, timeout=280)
 
 
 def test_grid_produces_table_figure_and_results(grid):
@@ -104,7 +98,8 @@ def test_deterministic_error_fails_the_run_without_retries(tmp_path):
     assert row.status == "failed" and row.reason == result["reason"]
 
 
-def test_complete_runs_are_reused(grid, run_in_process):
+@pytest.mark.final_table(computed=False)
+def test_complete_runs_are_reused(grid, run_in_process, without_ray):
     results, _ = grid
     before = fedscale.load(results / "dfrost_eps", "runs")
     status, captured = run_in_process(command(results)[1:])
@@ -113,12 +108,13 @@ def test_complete_runs_are_reused(grid, run_in_process):
 
 
 @pytest.mark.slow
-def test_dry_run_starts_and_writes_nothing(tmp_path):
-    done = run(tmp_path / "none", "--scale", "paper", "--dry-run", keys=[])
-    assert done.returncode == 0 and done.stderr == ""
+def test_dry_run_starts_and_writes_nothing(tmp_path, run_in_process):
+    words = command(tmp_path / "none", "--scale", "paper", "--dry-run", keys=[])
+    status, captured = run_in_process(words[1:])
+    assert status == 0 and captured.err == ""
     # The runs are the seven values of ε at paper scale, and the reference.
     for line in ("data.name=five", "backbone.name=vit_b32", "data.clients=50", "runs: 8"):
-        assert line in done.stdout
+        assert line in captured.out
     assert not (tmp_path / "none").exists()
 
 
@@ -258,12 +254,13 @@ def test_printed_commands_quote_paths_with_spaces(monkeypatch):
 @pytest.mark.usefixtures("without_ray")
 def test_diverged_runs_do_not_stop_the_sweep(tmp_path, run_in_process):
     keys = [*SMALL, "optimizer.name=sgd", "local.lr=1e30", "local.prompt_lr=1e30", "local.steps=0"]
+    keys.append("merge.epsilon=0.1")
     status, captured = run_in_process(command(tmp_path, "--workers", "0", keys=keys)[1:])
     assert status == 0, captured.err
-    assert "4 diverged" in captured.out or captured.out.count("1 diverged") >= 4
+    assert "2 diverged" in captured.out or captured.out.count("1 diverged") >= 2
     runs = fedscale.load(tmp_path / "dfrost_eps", "runs")
-    assert (runs["status"] == "diverged").sum() >= 4
-    assert runs["reason"].str.contains("client").sum() >= 4
+    assert runs["status"].tolist() == ["diverged"] * 2
+    assert runs["reason"].str.contains("client").all()
 
 
 def test_resume_command(monkeypatch):

@@ -267,6 +267,8 @@ from tests.support.inline_tune import run_inline
 run_inline(pytest.MonkeyPatch())
 """
 SHORTER_SWEEPS = {
+    r"\"rounds\": 10": r"\"rounds\": 2",
+    "seeds=3": "seeds=2",
     "--seeds 0-4": "--seeds 0 rounds=1",
     "search=10": "search=2, seeds=1, rounds=1",
     "range(3, 8)": "[3], rounds=1",
@@ -305,7 +307,7 @@ def test_the_notebook_runs(tmp_path):
     cells = json.loads((tmp_path / "sweep.ipynb").read_text())["cells"]
     (swept,) = [cell for cell in cells if "sweep.run()" in cell["source"][-1]]
     (line,) = [each for each in swept["outputs"] if each["output_type"] == "display_data"]
-    assert "run 6/6 · 60/60 rounds" in "".join(line["data"]["text/plain"])
+    assert "run 4/4 · 8/8 rounds" in "".join(line["data"]["text/plain"])
     written = ["".join(each.get("text", "")) for each in swept["outputs"] if each is not line]
     assert "now contains your source code" in written.pop(0)
     assert len(written) <= 2 and not any("\x1b" in text for text in written)
@@ -370,6 +372,7 @@ def test_saved_runs_with_other_settings_are_reported():
 def test_rerunning_a_complete_sweep_reports_no_other_settings(tmp_path, capsys):
     cases = {"a": {"data.alpha": 0.1}, "b": {"data.alpha": 1.0}}
     small = {"data.train_size": 60, "data.test_size": 20, "data.clients": 4, "rounds": 1}
+    small |= {"backbone.name": "linear"}
     sweep = Sweep("fedavg", name="c", cases=cases, seeds=1, overrides=small)
     for _ in range(2):
         sweep.run(results=str(tmp_path), workers=0)

@@ -394,10 +394,18 @@ def tracked(services):
     from mlflow.tracking import MlflowClient
 
     MlflowClient().delete_experiment(MlflowClient().create_experiment("tracked"))
-    words = ["sweep", "davg_adam_pt", *TINY, "graph.name=ring", "--name", "tracked"]
+    words = [
+        "sweep",
+        "dpsgd",
+        *TINY,
+        "graph.name=ring",
+        "backbone.name=linear",
+        "--name",
+        "tracked",
+    ]
     words += ["--workers", "0", "--address", "local", "--seeds"]
     flags = [f"--track={name}" for name in tracking.TRACKERS]
-    with inline_tune():
+    with inline_tune(table=False):
         for more in (["0"], ["0,1", *flags], ["0,1", *flags]):
             assert run_command(cli, [*words, *more]) == 0
     rounds = fedscale.load("results/tracked")
@@ -434,7 +442,7 @@ def test_mlflow_matches_the_saved_results_in_a_restored_experiment(tracked):
     experiment = client.get_experiment_by_name("tracked")
     assert experiment.lifecycle_stage == "active"
     for run in client.search_runs([experiment.experiment_id]):
-        assert run.info.status == "FINISHED" and run.data.params["method"] == "davg_adam_pt"
+        assert run.info.status == "FINISHED" and run.data.params["method"] == "dpsgd"
         for name in run.data.metrics:
             each = client.get_metric_history(run.info.run_id, name)
             logged |= {(run.info.run_name, m.step, name): m.value for m in each}

@@ -180,7 +180,7 @@ def test_minimized_metrics_and_methods_that_always_diverge(tmp_path):
 
 @pytest.mark.slow
 def test_the_table_pairs_the_current_winners_at_each_grid_point(tmp_path):
-    options = {**SMALL, "data": tabular.dataset(200), "grid": {"data.alpha": [1, 10]}}
+    options = {**SMALL, "data": tabular.dataset(200), "grid": {"data.alpha": [1, 10]}, "rounds": 1}
     scores = {}
     for trials in (1, 4):
         plan = plan_of(tmp_path, ["centralized", "fedavg"], trials, **options)
@@ -393,9 +393,14 @@ def test_dry_runs_and_saved_scripts(tmp_path, capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("scale", ["offline", "paper"])
 @pytest.mark.parametrize(
-    "name", ["dfrost_tuned", "fedopal_tuned", "ssdfl_tuned", "personalized_tuned"]
+    ("name", "scale"),
+    [
+        ("dfrost_tuned", "paper"),
+        ("fedopal_tuned", "paper"),
+        ("ssdfl_tuned", "offline"),
+        ("personalized_tuned", "offline"),
+    ],
 )
 def test_shipped_sweeps_give_every_method_the_same_budget(name, scale):
     sweep = shipped.load(shipped.scripts()[name])

@@ -26,7 +26,8 @@ def seeds_by_fold(sweep):
 @pytest.mark.slow
 @pytest.mark.usefixtures("without_ray", "open_until_four_seeds")
 def test_added_seeds_train_every_fold_with_its_own_winner(tmp_path):
-    tuned = fs.Sweep(METHODS, grid=FOLDS, name="tuned", tune=3, until="decided", overrides=KEYS)
+    tuning = {"tune": 2, "tuner": "tpe"}
+    tuned = fs.Sweep(METHODS, grid=FOLDS, name="tuned", until="decided", overrides=KEYS, **tuning)
     tuned.run(results=str(tmp_path))
     assert seeds_by_fold(tuned) == 4 * [[0, 1, 2, 3]]
     rates = tuned.runs.groupby(["method", "data.fold"])["local.lr"]
@@ -40,6 +41,7 @@ def test_added_seeds_train_every_fold_with_its_own_winner(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("without_ray")
+@pytest.mark.final_table(computed=False)
 def test_no_seeds_are_added_or_advised_if_they_cannot_decide(tmp_path, capsys):
     grid = {"local.lr": [0.01, 0.0100001, 0.0100002, 0.0100003], **FOLDS}
     sweep = fs.Sweep("fedavg", grid=grid, overrides=KEYS)
