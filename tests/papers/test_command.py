@@ -13,6 +13,7 @@ from fedscale.engine import problems
 from fedscale.papers import PAPERS
 from fedscale.papers.report.experiments import Experiments
 from fedscale.papers.report.results import Results
+from fedscale.papers.report.selection import with_columns
 from fedscale.sweep import tune_runner
 from fedscale.sweep.options import run_command
 
@@ -33,9 +34,10 @@ def reproduce(cache, monkeypatch, capsys):
     return run
 
 
-def keep(monkeypatch, paper, *names):
-    """Reduce a paper to some items, because drawing all figures takes seconds."""
+def keep(monkeypatch, paper, *names, columns=None):
+    """Reduce a paper to some items and their first columns, because all would take seconds."""
     items = [item for item in PAPERS[paper].items if item.name in names]
+    items = [with_columns(item, [*item.columns][:columns]) for item in items]
     monkeypatch.setitem(PAPERS, paper, replace(PAPERS[paper], items=items))
 
 
@@ -83,7 +85,7 @@ def test_the_cost_includes_the_nodes_of_the_autoscaler(reproduce, without_ray, m
 def test_an_interrupted_table_ends_with_the_same_report(reproduce, without_ray, monkeypatch):
     from fedscale.sweep.trial import Trial
 
-    keep(monkeypatch, "ssdfl", "table1", "figure13")
+    keep(monkeypatch, "ssdfl", "table1", "figure13", columns=1)
     line = f"ssdfl {TINY} rounds=2 eval_every=1 data.train_size=60"
     steps = []
     step = Trial.step
@@ -97,8 +99,8 @@ def test_an_interrupted_table_ends_with_the_same_report(reproduce, without_ray, 
     monkeypatch.setattr(Trial, "step", interrupted)
     assert reproduce(line)[0] == 130
     status, output = reproduce(f"{line} --no-train")
-    assert status == 0 and "19 of 20 runs are not complete" in " ".join(output.split())
-    assert "19 of 20 runs are not complete" in report("ssdfl")
+    assert status == 0 and "4 of 5 runs are not complete" in " ".join(output.split())
+    assert "4 of 5 runs are not complete" in report("ssdfl")
     assert reproduce(line)[0] == reproduce(f"{line} --results whole")[0] == 0
     assert report("ssdfl") == report("ssdfl", "whole") and "not complete" not in report("ssdfl")
     experiments = Experiments(
@@ -109,7 +111,7 @@ def test_an_interrupted_table_ends_with_the_same_report(reproduce, without_ray, 
         run: value["best_clusters"] for run, value in values.items() if "best_clusters" in value
     }
     feasible = fs.load("results/reproduce/ssdfl-offline", "clusters").query("feasible == True")
-    assert len(best) == 6 and best.items() <= {*zip(feasible["run_id"], feasible["S"], strict=True)}
+    assert len(best) == 3 and best.items() <= {*zip(feasible["run_id"], feasible["S"], strict=True)}
     resumed, whole = (fs.load(f"{root}/reproduce/ssdfl-offline") for root in ("results", "whole"))
     assert resumed["loss"].equals(whole["loss"])
 

@@ -31,7 +31,7 @@ def assert_stored_once(root, runs=1):
 
 
 @pytest.mark.slow
-def test_a_returning_node_leaves_the_final_model(tmp_path):
+def test_a_returning_node_leaves_the_final_model(tmp_path, small_transformers):
     run = config(rounds=3, eval_every=1)
     suspended = orchestrator(run, str(tmp_path), resume=True)
     suspended.advance()

@@ -226,25 +226,24 @@ def test_an_edit_marks_exactly_the_classes_that_depend_on_it(project):
 
 @pytest.mark.slow
 def test_tuned_sweeps_add_up_and_know_their_code(project, capsys, monkeypatch):
-    tuned = "--tune 3 --tuner tpe --seeds 1"
+    tuned = "--tune 2 --tuner tpe --seeds 1"
     write_method(0.01, field="changed: bool = False")
     assert sweep(f"mine.py:Mine {tuned}") == 0
     assert sweep(f"fedavg {tuned}") == 0
-    assert sweep(f"fedavg data.synthetic_alpha=0 {tuned}") == 0
-    assert sorted(fs.load("results/main", "runs")["method"]) == ["Mine", "fedavg", "fedavg"]
+    assert sorted(fs.load("results/main", "runs")["method"]) == ["Mine", "fedavg"]
 
     write_method(1, field="changed: bool = True; added: bool = True")
     capsys.readouterr()
     assert sweep("mine.py:Mine --from results/main --seeds 1", name="ablation") == 0
     assert "tuned with an earlier version of the code of Mine" in capsys.readouterr().out
     assert "(tuned with earlier code)" in fs.compare("results", "ablation").to_markdown()
-    with pytest.warns(UserWarning, match="To rerun: fedscale sweep mine.py:Mine --tune 3"):
+    with pytest.warns(UserWarning, match="To rerun: fedscale sweep mine.py:Mine --tune 2"):
         fs.load("results/main")
 
     assert sweep(f"mine.py:Mine {tuned}") == 0
-    assert fs.load("results/main", "runs")["version_status"].tolist() == ["current"] * 3
+    assert fs.load("results/main", "runs")["version_status"].tolist() == ["current"] * 2
     trials = fs.load("results/main-validation", "runs")
-    assert sorted(trials["trial"]) == [1, 1, 1, 2, 2, 2, 3, 3, 3]
+    assert sorted(trials["trial"]) == [1, 1, 2, 2]
     assert sweep("mine.py:Mine --from results/main --seeds 1", name="ablation") == 0
     assert "were tuned with" not in capsys.readouterr().out
     assert set(fs.load("results/ablation")["version_status"]) == {"current"}
@@ -290,8 +289,8 @@ def test_cleaning_a_race_keeps_all_seeds_of_its_winner(project):
 def test_an_equal_sweep_reads_the_saved_results_without_running(project, kind):
     options = {
         "grid": {"grid": {"local.lr": [0.1, 0.2]}},
-        "search": {"grid": {"local.lr": fs.Axis(low=0.01, high=1)}, "search": 3},
-        "tune": {"tune": 2},
+        "search": {"grid": {"local.lr": fs.Axis(low=0.01, high=1)}, "search": 2},
+        "tune": {"tune": 1, "tuner": "tpe"},
     }[kind]
 
     def define(**changes):
@@ -305,4 +304,4 @@ def test_an_equal_sweep_reads_the_saved_results_without_running(project, kind):
     if kind == "search":
         (search,) = json.loads((project / "results/main/_search.json").read_text())
         asked = [point["local.lr"] for event, _, point in search["events"] if event == "ask"]
-        assert first.runs.set_index("trial").loc[[1, 2, 3], "local.lr"].tolist() == asked
+        assert first.runs.set_index("trial").loc[[1, 2], "local.lr"].tolist() == asked

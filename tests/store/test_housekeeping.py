@@ -18,19 +18,28 @@ from tests.support import records
 from tests.support.edited_project import fedscale
 
 
-@pytest.fixture
-def run_ids(tmp_path, monkeypatch):
+@pytest.fixture(scope="module")
+def stored(tmp_path_factory):
     """Write two superseded runs and two current ones. Those of seed 0 are packed."""
-    monkeypatch.chdir(tmp_path)
+    root = tmp_path_factory.mktemp("stored")
     ids = {}
     for seed in (0, 1):
-        packs.pack("results", "s")
+        packs.pack(root, "s")
         for code in ("aaaa", "bbbb"):
             config = records.config(seed, rounds=4, name="rule.py:Rule", code=code)
-            run_id = ids[code, seed] = records.write("results", "s", config, links=False)
-            preferred.prefer_code("results/s", [records.run_record(config)["config"]])
+            run_id = ids[code, seed] = records.write(root, "s", config, links=False)
+            preferred.prefer_code(root / "s", [records.run_record(config)["config"]])
             for name in (f"_state/{run_id}.safetensors", f"_state/{run_id}.shards/a"):
-                files.write_bytes("results/s", name, bytes(1000))
+                files.write_bytes(root / "s", name, bytes(1000))
+    return root, ids
+
+
+@pytest.fixture
+def run_ids(stored, tmp_path, monkeypatch):
+    """Copy the stored runs into the test's folder, and return their IDs by code and seed."""
+    root, ids = stored
+    monkeypatch.chdir(tmp_path)
+    shutil.copytree(root, "results")
     return ids
 
 

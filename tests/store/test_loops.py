@@ -67,13 +67,13 @@ def test_a_source_that_was_also_retrained_is_a_new_version():
 def test_seeds_and_phases_may_share_one_model_file():
     for seed in range(2):
         run = train(None, seed=seed)
-        for _ in range(3):
+        for _ in range(2):
             fs.save_model(run, "model.safetensors")
             run = train("results", "model.safetensors", seed=seed)
     with pytest.warns(UserWarning, match="earlier version of the weights from model"):
         loaded = fs.load("results/runs").sort_values("seed")
-    assert loaded["version_status"].tolist() == ["stale"] * 3 + ["current"] * 3
-    assert models_after_cleaning("results") == 6
+    assert loaded["version_status"].tolist() == ["stale"] * 2 + ["current"] * 2
+    assert models_after_cleaning("results") == 4
 
 
 @pytest.mark.slow

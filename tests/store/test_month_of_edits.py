@@ -32,6 +32,7 @@ class Project:
         self.stored = defaultdict(dict)  # (sweep, method, dataset, version) → {seed: completed}
         self.fresh = {}
         self.stale_tables = 0
+        self.compared = {}  # sweep → the cells and stale cells of its last table
         write_method(1)
 
     def edit(self):
@@ -139,6 +140,11 @@ class Project:
         marked = last[last["version_status"] == "stale"]
         assert set(zip(marked["method"], marked[DATASET], strict=True)) == stale
 
+        if self.compared.get(name) != (expected, stale):
+            self.compared[name] = expected, stale
+            self.check_table(name, expected, stale)
+
+    def check_table(self, name, expected, stale):
         table = fs.compare("results", name, columns=DATASET, values="loss")
         cells = table.to_frame().to_numpy(float).ravel()
         assert sorted(cells[~np.isnan(cells)]) == pytest.approx(sorted(expected.values()))

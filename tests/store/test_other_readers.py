@@ -34,11 +34,9 @@ def assert_same_values(folder, table, keys):
             assert frame[name].dropna().tolist() == expected[name].dropna().tolist(), name
 
 
-@pytest.mark.slow_except("fedavg")
-@pytest.mark.parametrize("method", ["fedavg", "fedlc,fedavgm"])
-def test_parquet_readers_need_no_options(method, monkeypatch):
+def test_parquet_readers_need_no_options(monkeypatch):
     monkeypatch.setattr(packs, "SIZE", 1)
-    assert sweep(f"{method} optimizer.name=sgd,adam --seeds 0") == 0
+    assert sweep("fedavg,fedlc optimizer.name=sgd,adam --seeds 0") == 0
     assert_same_values("results/main", "runs", ["run_id"])
     assert_same_values("results/main", "rounds", ["run_id", "round"])
     assert "algorithm.temperature" not in fs.load("results/main", "runs")

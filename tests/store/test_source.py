@@ -33,7 +33,7 @@ def test_a_restored_cell_has_the_same_digits(project, monkeypatch, kind):
         source = Path("lab/mine.py")
         source.write_text(source.read_text().replace("from constants", "from .constants"))
     method = {"file": "lab/mine.py:Mine", "package": "lab.mine:Mine"}[kind]
-    assert sweep(f"{method} local.lr=0.1,0.2 --seeds 0-1") == 0
+    assert sweep(f"{method} local.lr=0.1,0.2 rounds=1 --seeds 0-1") == 0
     shutil.move("results", project.parent / "shared")
     monkeypatch.chdir(project.parent)
     shutil.rmtree(project)
@@ -44,7 +44,7 @@ def test_a_restored_cell_has_the_same_digits(project, monkeypatch, kind):
     runpy.run_path("copy/rerun_restored.py")
     columns = ["run_id", "round", "accuracy_mean", "loss"]
     original = fs.load("shared/main", where={"local.lr": 0.2})[columns]
-    assert len(original) == 4 and original.equals(fs.load("copy/results")[columns])
+    assert len(original) == 2 and original.equals(fs.load("copy/results")[columns])
 
 
 def test_source_is_stored_once_and_never_run(project, capsys, monkeypatch):

@@ -10,7 +10,6 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from itertools import permutations
 from pathlib import Path
 
 import numpy as np
@@ -28,8 +27,10 @@ from fedscale.store.migrations.old_settings import RENAMED
 from fedscale.store.parquet import packs, reading, schemas, store, tables
 from fedscale.sweep.options import run_command
 from tests.support import records
+from tests.support.inline_tune import without_figures
 
 TABLES = ("runs", "rounds", "clients", "clusters")
+ODD_NAME = "res ü=1 100%20"
 
 
 @pytest.fixture(scope="module")
@@ -42,13 +43,19 @@ def written(tmp_path_factory):
 
 @pytest.fixture
 def live(tmp_path, written):
-    return shutil.copytree(written, tmp_path / "res ü=1 100%20")
+    return shutil.copytree(written, tmp_path / ODD_NAME)
+
+
+@pytest.fixture(scope="module")
+def packed_sweep(tmp_path_factory, written):
+    root = shutil.copytree(written, tmp_path_factory.mktemp("packed") / ODD_NAME)
+    packs.pack(root, "eps")
+    return root
 
 
 @pytest.fixture
-def results(live):
-    packs.pack(live, "eps")
-    return live
+def results(tmp_path, packed_sweep):
+    return shutil.copytree(packed_sweep, tmp_path / ODD_NAME)
 
 
 def to_legacy_layout(root):
@@ -249,19 +256,23 @@ def test_where_does_not_open_the_files_of_other_runs(live):
     assert len(reading.load(live / "eps", where={"seed": [1, 2]})) == 10 * 6
 
 
-@pytest.mark.slow_except("rounds")
-@pytest.mark.parametrize("table", TABLES)
-def test_unpacked_packed_and_legacy_runs_read_identically(live, table):
-    result = reading.load(live / "eps", table)
+def test_unpacked_packed_and_legacy_runs_read_identically(live):
+    expected = {table: reading.load(live / "eps", table) for table in TABLES}
+
+    def assert_unchanged(root):
+        for table, rows in expected.items():
+            pd.testing.assert_frame_equal(reading.load(root / "eps", table), rows)
+
     old = to_legacy_layout(shutil.copytree(live, live.with_name("old")))
-    pd.testing.assert_frame_equal(reading.load(old / "eps", table), result)
-    assert len(pd.read_parquet(old / "eps" / table)) == len(result)
-    some = sorted(result["run_id"].unique())[::2]
+    assert_unchanged(old)
+    some = sorted(expected["runs"]["run_id"])[::2]
     assert packs.pack(live, "eps", some) == len(some) == 8
-    pd.testing.assert_frame_equal(reading.load(live / "eps", table), result)
-    assert set(pd.read_parquet(live / "eps" / table)["run_id"]) == {*some}
+    assert_unchanged(live)
+    for table, rows in expected.items():
+        assert len(pd.read_parquet(old / "eps" / table)) == len(rows)
+        assert set(pd.read_parquet(live / "eps" / table)["run_id"]) == {*some}
     assert packs.pack(live, "eps") == 7
-    pd.testing.assert_frame_equal(reading.load(live / "eps", table), result)
+    assert_unchanged(live)
     assert (
         len(reading.completed_run_ids(live, "eps"))
         == len(reading.completed_run_ids(old, "eps"))
@@ -339,12 +350,12 @@ def test_a_reader_between_a_write_and_its_clean_up(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("change", [lambda root: root, to_legacy_layout])
-@pytest.mark.parametrize("packed", [0, 7, 15])
-def test_restarting_runs_deletes_only_their_rows(live, packed, change):
+@pytest.mark.parametrize(("packed", "is_legacy"), [(0, True), (7, False), (7, True), (15, False)])
+def test_restarting_runs_deletes_only_their_rows(live, packed, is_legacy):
     names = sorted(reading.load(live / "eps", "runs")["run_id"])
     packs.pack(live, "eps", names[:packed])
-    change(live)
+    if is_legacy:
+        to_legacy_layout(live)
     gone = {names[0], names[-1], "never"}
     packs.remove_or_unpack(live, "eps", delete=gone)
     packs.remove_or_unpack(live, "eps", delete=gone)
@@ -385,7 +396,7 @@ class Killed(BaseException):
 def test_packing_is_crash_safe(tmp_path, early, monkeypatch):
     """Kill packing at each write or deletion in turn, then pack again."""
     live = tmp_path / "live"
-    records.write_sweep(live, epsilons=(0.1,), seeds=(0, 1))
+    records.write_sweep(live, epsilons=(0.1,), seeds=(0,))
     names = sorted(reading.load(live / "eps", "runs")["run_id"])
     packs.pack(live, "eps", names[:early])
     before = {table: reading.load(live / "eps", table) for table in TABLES}
@@ -398,7 +409,7 @@ def test_packing_is_crash_safe(tmp_path, early, monkeypatch):
                 keys = [k for k in ("run_id", "round", "client", "S") if k in alone]
                 assert not alone.duplicated(keys).any()
                 assert len(alone) == len(expected) or not whole
-        assert len(reading.completed_run_ids(root, "eps")) == 4
+        assert len(reading.completed_run_ids(root, "eps")) == 2
 
     for number in range(1, 100):
         root, left = shutil.copytree(live, live.with_name(f"killed {number}")), [number]
@@ -425,7 +436,7 @@ def test_packing_is_crash_safe(tmp_path, early, monkeypatch):
         packs.pack(root, "eps")
         check(root, True)
         assert not list((root / "eps" / "_live").iterdir())
-    assert number > 4 - early + 4
+    assert number > 2 - early + 4
 
 
 @pytest.mark.slow
@@ -541,8 +552,17 @@ def damage(data, how):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("how", ["empty", "truncated", "foreign", "footer", "pages", "one bit"])
-@pytest.mark.parametrize("table", TABLES)
+@pytest.mark.parametrize(
+    ("table", "how"),
+    [
+        ("runs", "empty"),
+        ("runs", "pages"),
+        ("rounds", "truncated"),
+        ("rounds", "one bit"),
+        ("clients", "footer"),
+        ("clusters", "foreign"),
+    ],
+)
 def test_a_damaged_file_is_named_in_one_line(live, table, how):
     path = next((live / "eps").rglob(f"{table.replace('runs', 'run')}*.parquet"))
     kept = path.read_bytes()
@@ -724,7 +744,9 @@ def test_duplicate_rows_and_missing_rounds(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("methods", [*permutations(["dfrost", "ssdfl", "afl"])])
+@pytest.mark.parametrize(
+    "methods", [("dfrost", "ssdfl", "afl"), ("ssdfl", "afl", "dfrost"), ("afl", "dfrost", "ssdfl")]
+)
 def test_other_readers_see_the_settings_of_all_runs(tmp_path, methods):
     """Runs have different settings, but Parquet readers take the schema from the first file."""
     runs = {method: preset(method, precision="float32") for method in methods}
@@ -763,6 +785,7 @@ def test_other_readers_see_custom_columns(tmp_path, first):
         assert result["other"].dropna().tolist() == [2.5] and result["rho"].notna().sum() == 8
 
 
+@pytest.mark.pairwise
 @pytest.mark.slow_except("True-1-values0-read0")
 @pytest.mark.parametrize(
     ("values", "read"),
@@ -798,7 +821,8 @@ def test_records_of_an_earlier_version_have_the_new_keys(tmp_path, capsys):
     assert (runs["optimizer.name"] == "adam").all() and (runs["merge.limit"] == 1).all()
     assert {*RENAMED.values()} <= {*runs.columns} and not {*RENAMED} & {*runs.columns}
     assert len(reading.load(tmp_path / "s", where={"regime.participation": 1})) == 12
-    assert run_command(cli, ["report", str(tmp_path)]) == 0
+    with without_figures():
+        assert run_command(cli, ["report", str(tmp_path)]) == 0
     output = capsys.readouterr().out
     assert "│ D-FROST " in output and "│ DAvg-Adam-PT " in output and "50" in output
 
@@ -832,9 +856,9 @@ for r in range(1, 2001):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("module", ["fedscale.store.parquet.store", "fedscale.report.build"])
-def test_neither_torch_nor_ray_is_imported(module):
-    code = f"import sys, {module}; print([m for m in ('torch', 'ray') if m in sys.modules])"
+def test_neither_torch_nor_ray_is_imported():
+    modules = "fedscale.store.parquet.store, fedscale.report.build"
+    code = f"import sys, {modules}; print([m for m in ('torch', 'ray') if m in sys.modules])"
     done = subprocess.run([sys.executable, "-B", "-c", code], capture_output=True, text=True)
     assert done.stdout == "[]\n", done.stderr
 

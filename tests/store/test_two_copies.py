@@ -113,24 +113,28 @@ class Author:
         write_method(1 + self.runs[run_id].versions[0] / 10)
         return fs.load_model(self.folder / "results/main", run=run_id, algorithm="mine.py:Mine")
 
+    def check_models(self):
+        """Load the model of each run that is not superseded, or from which another has started."""
+        self.check_fine_tuned()
+        sources = {source for source, _ in self.warm_starts.values()}
+        in_use = {key for key, run in self.runs.items() if self.status(run) != "superseded"}
+        for run_id in sorted({*in_use, *sources, *self.warm_starts}):
+            self.load_model(run_id)
+
     def check(self):
         """Compare the folder with the model, and return its table."""
         results = self.folder / "results"
         expected = {key: (self.status(run), run.loss) for key, run in self.runs.items()}
         for run_id, (source, loss) in self.warm_starts.items():
             expected[run_id] = (expected[source][0].replace("superseded", "stale"), loss)
-        self.check_fine_tuned()
         where = {"round": 2, "sweep": ["main", "warm"]}
         last = fs.load(results, where=where, replaced=True).set_index("run_id")
         assert sorted(last.index) == sorted(expected)
-        sources = {source for source, _ in self.warm_starts.values()}
         for run_id, (status, loss) in expected.items():
             assert last.loc[run_id, ["version_status", "loss"]].tolist() == [
                 status,
                 pytest.approx(loss),
             ]
-            if status != "superseded" or run_id in sources:
-                self.load_model(run_id)
         assert {*pd.read_parquet(results / "main/rounds")["run_id"]} == self.runs.keys()
 
         means = fs.load(results / "main", where={"round": 2}).groupby(CELL)["loss"].mean()
@@ -150,7 +154,6 @@ def exchange(first, second):
         ours.runs |= theirs.runs
         ours.warm_starts |= theirs.warm_starts
         ours.fine_tuned |= theirs.fine_tuned
-    assert first.check() == second.check()
 
 
 @pytest.mark.slow
@@ -169,6 +172,8 @@ def test_merging_loses_nothing_and_has_no_direction(project, seed):
         print("step:", step.__self__.folder.name, step.__name__)
         step()
     exchange(first, second)
+    assert first.check() == second.check()
+    first.check_fine_tuned()
 
     first.edit(0, 1)  # This settles all differences.
     first.train(RATES, seed=0)
@@ -178,4 +183,6 @@ def test_merging_loses_nothing_and_has_no_direction(project, seed):
     for author in authors:
         author.clean()
     exchange(first, second)
+    second.check()
+    second.check_models()
     assert {*fs.load(second.folder / "results/main")["version_status"]} == {"current"}

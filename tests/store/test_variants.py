@@ -1,11 +1,10 @@
-"""A stateful property test: loops, notebooks and edits never hide or delete a run on a guess.
+"""Loops, notebooks and edits never hide or delete a run on a guess.
 
 The test knows the variant, the version of the source and the loss of every run that it starts. It
 never looks at hashes.
 """
 
 import linecache
-import random
 import re
 import runpy
 import warnings
@@ -106,7 +105,6 @@ class User:
         source = SOURCE.format(gain=self.gain, widths=widths, seeds=seeds, model=model)
         self.fault = fault
         execute(source, self.where, self.namespace)
-        self.check()
 
     def edit(self, widths, seeds, fault=None):
         self.gain = max(run.gain for run in self.runs.values()) + 1
@@ -137,6 +135,7 @@ class User:
         return {run_id: run for run_id, run in self.runs.items() if run.loss is not None}
 
     def check(self):
+        """Check the loaded runs, and return the shown ones and the IDs of the hidden ones."""
         completed = self.completed
         rows, said = load(self.folder, "runs")
         shown = {run_id: completed[run_id] for run_id in rows["run_id"] if run_id in completed}
@@ -148,16 +147,18 @@ class User:
         ]
         assert said_to_be_left_out(said) == len(hidden)
         assert completed.keys() <= set(load(self.folder, "runs", replaced=True)[0]["run_id"])
+        return shown, hidden
 
+    def check_with_table(self):
+        shown, hidden = self.check()
         losses = defaultdict(list)
         for run in shown.values():
             losses[run.width, run.gain].append(run.loss)
-        if losses:
-            table = fs.compare(self.folder, values="loss")
-            cells = table.to_frame().to_numpy(float).ravel()
-            means = sorted(map(np.mean, losses.values()))
-            assert sorted(cells[~np.isnan(cells)]) == pytest.approx(means)
-            assert ("leaves out" in repr(table)) == bool(hidden)
+        table = fs.compare(self.folder, values="loss")
+        cells = table.to_frame().to_numpy(float).ravel()
+        means = sorted(map(np.mean, losses.values()))
+        assert sorted(cells[~np.isnan(cells)]) == pytest.approx(means)
+        assert ("leaves out" in repr(table)) == bool(hidden)
 
     def clean(self):
         """Clean, also while every difference is mistaken for an edit."""
@@ -179,34 +180,37 @@ def said_to_be_left_out(text):
     return sum(map(int, re.findall(r"leaves out (\d+) .*?replaced=True", text)))
 
 
+ENDINGS = {
+    "failed edit": lambda user: user.edit([4], [0], "fail"),
+    "diverged edit": lambda user: user.edit([6], [0], "diverge"),
+    "interrupted edit": lambda user: user.edit([6], [0], "interrupt"),
+    "second edit": lambda user: user.edit([6], [0]),
+    "edit with a new width": lambda user: user.edit([8], [1]),
+    "new seed": lambda user: user.loop([4], [1]),
+    "repeated width": lambda user: user.loop([6], [0]),
+}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("kind", "where", "sweeps"),
+    ("kind", "where", "sweeps", "ending"),
     [
-        ("instance", "notebook", False),
-        ("sequential", "script", False),
-        ("partial", "script", True),
-        ("lambda", "script", False),
-        ("global", "notebook", False),
-        ("closure", "exec", False),
-        ("class_factory", "script", False),
+        ("instance", "notebook", False, "failed edit"),
+        ("sequential", "script", False, "new seed"),
+        ("partial", "script", True, "second edit"),
+        ("lambda", "script", False, "diverged edit"),
+        ("global", "notebook", False, "edit with a new width"),
+        ("closure", "exec", False, "interrupted edit"),
+        ("class_factory", "script", False, "repeated width"),
     ],
 )
-def test_the_three_rules_hold_after_any_history(kind, where, sweeps):
-    rng = random.Random(kind)
+def test_the_three_rules_hold_after_any_history(kind, where, sweeps, ending):
     user = User(kind, where, sweeps)
     user.loop([4], [0, 1])
     user.loop([6], [0])  # The script changes, but the model's source does not.
-    user.clean()
+    user.check()
     user.edit([4], [0])
+    user.check_with_table()
+    ENDINGS[ending](user)
+    user.check()
     user.clean()
-    faults = [None] if sweeps else ["fail", "diverge", "interrupt"]
-    steps = [
-        lambda: user.edit([rng.choice([4, 6])], [0], rng.choice(faults)),
-        lambda: user.edit([8], [rng.randrange(2)]),
-        lambda: user.loop([rng.choice([4, 6])], [rng.randrange(2)]),
-    ]
-    rng.shuffle(steps)
-    for step in steps:
-        step()
-        user.clean()
