@@ -6,6 +6,7 @@ from record_release import analysis_tables
 
 
 @pytest.mark.slow
+@pytest.mark.final_table(computed=False)
 @pytest.mark.parametrize("version", ["b1f9b944", "d6ddcbca", "a083a885", "d54a5761"])
 @pytest.mark.usefixtures("without_ray", "without_figures")
 def test_tables_have_the_recorded_rows_and_columns(version, unpack_release, monkeypatch, capsys):

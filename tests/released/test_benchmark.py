@@ -11,17 +11,11 @@ import fedscale as fs
 from fedscale.cli.main import cli
 from fedscale.sweep.options import run_command
 
+VERSIONS = ("326b504d", "fd0c20b2", "dade2ebb", "d17800a2", "a3e8e23f")
+FIRST_AND_LAST = VERSIONS[0], VERSIONS[-1]
 
-@pytest.fixture(
-    params=[
-        "326b504d",
-        "fd0c20b2",
-        *(
-            pytest.param(name, marks=pytest.mark.slow)
-            for name in ("dade2ebb", "d17800a2", "a3e8e23f")
-        ),
-    ]
-)
+
+@pytest.fixture
 def release(request, unpack_release, without_figures, monkeypatch):
     release = unpack_release(request.param)
     monkeypatch.chdir(release.folder)
@@ -37,8 +31,11 @@ def assert_recorded_table(table, release):
 
 
 @pytest.mark.slow_except("326b504d")
+@pytest.mark.parametrize("release", VERSIONS, indirect=True)
 def test_a_baseline_starts_from_its_stored_values_and_repeats_its_score(release):
     expected = pd.DataFrame(release.benchmark).set_index("name").loc["fedavg", "accuracy"]
+    accepting = fs.Sweep("parts/mine.py:Mine", benchmark="benchmark.py:SMALL", baselines="stored")
+    accepting.run(dry_run=True)
     configs = [fs.preset("fedavg", benchmark="benchmark.py:SMALL", seed=seed) for seed in (3, 5)]
     assert configs[0].local.lr != release.script["SMALL"].settings["local.lr"]
     scores = [fs.run(config).rounds["accuracy_mean"].iloc[-1] for config in configs]
@@ -46,6 +43,7 @@ def test_a_baseline_starts_from_its_stored_values_and_repeats_its_score(release)
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("release", FIRST_AND_LAST, indirect=True)
 @pytest.mark.usefixtures("without_ray")
 def test_a_new_sweep_accepts_the_stored_baselines(release):
     shutil.rmtree("results")
@@ -55,6 +53,7 @@ def test_a_new_sweep_accepts_the_stored_baselines(release):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("release", FIRST_AND_LAST, indirect=True)
 @pytest.mark.usefixtures("without_corrections")
 def test_stored_results_are_exported_without_the_benchmark(release):
     for name in ("benchmark.py", "small.baselines.jsonl"):

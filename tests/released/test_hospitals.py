@@ -33,6 +33,7 @@ def test_tables_and_models_have_the_recorded_values(release):
 
 
 @pytest.mark.slow
+@pytest.mark.final_table(computed=False)
 @pytest.mark.usefixtures("without_ray", "with_recorded_hashes")
 def test_every_run_is_reused(release):
     for command in release.script["COMMANDS"]:

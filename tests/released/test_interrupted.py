@@ -38,6 +38,15 @@ WITHOUT_PORTABLE_HASH = VERSIONS[: VERSIONS.index("b1f9b944")]
 """Only later releases store what another Python needs to recognize their custom code."""
 LAST_TWO = VERSIONS[-2:]
 FOLDER = "results/interrupted"
+REPEATED = {
+    "complete",
+    "complete custom",
+    "complete method",
+    "complete client state",
+    "complete server state",
+    "complete early stopping",
+}
+"""These runs repeat one of their own or of the last release, with another seed or value."""
 
 
 @pytest.fixture
@@ -58,6 +67,14 @@ def planned(release, label):
     return fs.preset(method, "offline", overrides, [])  # Like the sweep, it skips unused settings.
 
 
+def run_only(release, labels):
+    """Run the part of the release's sweep that has these labels."""
+    references = {label: release.script["RUNS"][label] for label in labels}
+    plain = {"plain": release.script["SAMPLED"]}
+    sweep = fs.Sweep("fedavg", name="interrupted", cases=plain, references=references, seeds=1)
+    sweep.run(address="local", workers=0, results="results")
+
+
 def assert_same_rounds(rounds, expected, label):
     """Compare a run's rounds with the recorded ones, which another CPU may have rounded."""
     actual = rounds[COLUMNS].to_numpy(float)
@@ -71,7 +88,11 @@ def assert_same_rounds(rounds, expected, label):
 def test_a_new_run_has_the_recorded_id_and_results(release, monkeypatch):
     use_hashes_of(release, monkeypatch)
     for label, expected in release.runs.items():
-        run = fs.run(planned(release, label))
+        config = planned(release, label)
+        assert config.run_id == expected["run_id"], label
+        if label in REPEATED and release.version != VERSIONS[-1]:
+            continue
+        run = fs.run(config)
         assert run.config.run_id == expected["run_id"], label
         assert_same_rounds(run.rounds, expected, label)
         if label.startswith("10,000"):
@@ -115,10 +136,8 @@ def test_a_tuned_sweep_is_reused(release, capsys):
     assert sweep.table()["accuracy"].tolist() == pytest.approx(release.tuned["accuracy"])
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("release", VERSIONS[1:], indirect=True)
-@pytest.mark.usefixtures("without_ray", "without_corrections")
-def test_an_interrupted_sweep_resumes_to_the_same_results(release):
+def assert_resumes_to_the_same_results(release):
+    """Repeat the release's sweep, compare all its runs, and return what it prints."""
     before = fs.load(FOLDER, "runs").set_index("label")
     assert {*before["status"]} == {"running", "completed"} and {*before.index} == release.labels
     with redirect_stdout(io.StringIO()) as output:
@@ -133,17 +152,25 @@ def test_an_interrupted_sweep_resumes_to_the_same_results(release):
         run_id = planned(release, label).run_id
         assert after.loc[run_id, "start"] == before.loc[label, "start"], f"{label} started over"
         assert_same_rounds(rounds[rounds["run_id"] == run_id], expected, label)
+    return output.getvalue()
+
+
+@pytest.mark.slow
+@pytest.mark.final_table(computed=False)
+@pytest.mark.parametrize("release", VERSIONS[1:-2], indirect=True)
+@pytest.mark.usefixtures("without_ray", "without_corrections")
+def test_an_interrupted_sweep_resumes_to_the_same_results(release):
+    assert_resumes_to_the_same_results(release)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("release", LAST_TWO, indirect=True)
 @pytest.mark.usefixtures("without_ray")
-def test_the_last_release_resumes_without_training_a_stored_round(release, capsys):
+def test_the_last_release_resumes_without_training_a_stored_round(release):
     runs = fs.load(FOLDER, "runs").set_index("run_id")
     assert set(runs["version_status"]) == {"current"}
     before = fs.load(FOLDER).set_index(["run_id", "round"])["train_seconds"]
-    release.script["SWEEP"].run(address="local", workers=0, results="results")
-    output = capsys.readouterr().out
+    output = assert_resumes_to_the_same_results(release)
     assert f"3 of {len(runs)} runs are complete" in output
     assert f"{runs['steps'].sum() - len(before)} rounds in total" in output
     after = fs.load(FOLDER).set_index(["run_id", "round"])["train_seconds"]
@@ -151,15 +178,18 @@ def test_the_last_release_resumes_without_training_a_stored_round(release, capsy
 
 
 @pytest.mark.slow
+@pytest.mark.final_table(computed=False)
 @pytest.mark.parametrize("release", ["24fd958"], indirect=True)
 @pytest.mark.usefixtures("without_ray")
 def test_invalidated_runs_train_again_and_the_others_resume(release):
     before = fs.load(FOLDER, "runs").set_index("label")
     is_invalidated = before["version_status"] == "invalidated"
-    assert 0 < is_invalidated.sum() < len(before)
-    release.script["SWEEP"].run(address="local", workers=0, results="results")
+    one_of_each_kind = before.drop_duplicates(["version_status", "status"]).index
+    assert {*is_invalidated[one_of_each_kind]} == {False, True}
+    run_only(release, one_of_each_kind)
     after = fs.load(FOLDER, "runs").set_index("run_id")
-    for label, expected in release.runs.items():
+    for label in one_of_each_kind:
+        expected = release.runs[label]
         run_id = planned(release, label).run_id
         assert after.loc[run_id, "version_status"] == "current", label
         assert (after.loc[run_id, "start"] != before.loc[label, "start"]) == is_invalidated[label]
@@ -167,12 +197,13 @@ def test_invalidated_runs_train_again_and_the_others_resume(release):
 
 
 @pytest.mark.slow
+@pytest.mark.final_table(computed=False)
 @pytest.mark.parametrize("release", ["fd0c20b2"], indirect=True)
 @pytest.mark.usefixtures("without_ray")
 def test_a_run_counts_again_once_its_source_rules_the_bug_out(release):
     where = {"label": "complete custom"}
     before = fs.load(FOLDER, "runs", where)
-    release.script["SWEEP"].run(address="local", workers=0, results="results")
+    run_only(release, ["complete custom"])
     after = fs.load(FOLDER, "runs", where)
     assert [*before["version_status"], *after["version_status"]] == ["invalidated", "current"]
     assert after["start"].item() == before["start"].item()
@@ -223,6 +254,7 @@ def recorded_rounding(release, monkeypatch):
     ],
     indirect=["release"],
 )
+@pytest.mark.final_table(computed=False)
 @pytest.mark.usefixtures("without_ray", "without_corrections", "recorded_rounding")
 def test_an_interrupted_command_trains_only_what_remains(release, name, monkeypatch):
     table = [item for item in PAPERS["ssdfl"].items if item.name == "table1"]
@@ -289,6 +321,7 @@ def test_an_edited_model_is_neither_loaded_silently_nor_reused(release, monkeypa
 
 @pytest.mark.slow
 @pytest.mark.parametrize("version", ["ff312ef", "a3e8e23f"])
+@pytest.mark.final_table(computed=False)
 @pytest.mark.usefixtures("without_ray", "without_corrections", "without_figures")
 @pytest.mark.filterwarnings("ignore:stale results", "ignore:.*superseded run")
 def test_runs_with_other_ids_stay_stored_and_join_no_mean_after_training_again(

@@ -15,7 +15,10 @@ from fedscale.store.searches import baselines, journal, trials
 from fedscale.sweep.options import run_command
 from tests.support.corrections import WRONG_SCORE, backdate
 
-pytestmark = pytest.mark.usefixtures("without_ray", "without_figures", "in_empty_folder")
+pytestmark = [
+    pytest.mark.usefixtures("without_ray", "without_figures", "in_empty_folder"),
+    pytest.mark.final_table(computed=False),
+]
 KEYS = {
     "backbone.name": "mlp",
     "backbone.width": 8,
@@ -83,6 +86,7 @@ def test_tables_leave_it_out_until_its_command_has_trained_it_again(capsys):
 
 
 @pytest.mark.slow
+@pytest.mark.final_table
 def test_an_emptied_table_says_why_and_commands_that_only_read_change_nothing(capsys):
     sweep = fs.Sweep("fedavg", seeds=[0], overrides=KEYS, name="main")
     sweep.run(address="local", workers=0)

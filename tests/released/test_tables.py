@@ -15,6 +15,8 @@ KEYS = fs.RunConfig().flat()
 HERE = Path(__file__).parent
 TABLES = {f"{path.parts[-3]}-{path.stem}": path for path in sorted(HERE.glob("*/tables/*.csv"))}
 RESULTS = ["runs", "accuracy", "accuracy_std", "difference", "difference_ci", "bytes_sent"]
+WITH_FINAL_TABLE = ("a9610d0", "ff312ef-runs", "ff312ef-searched", "326b504d", "940e61d4")
+"""The table "final" is derived from the rounds, so each kind of sweep suffices, old and new."""
 
 
 def settings(table):
@@ -36,7 +38,8 @@ def test_a_stored_sweep_has_the_recorded_rows_settings_and_differences(name, tmp
             archive.extractall(tmp_path, filter="data")
     folder = tmp_path / "results" / path.stem
     summary = summary_of(folder)
-    assert_final_matches(folder, summary)
+    if name.startswith(WITH_FINAL_TABLE):
+        assert_final_matches(folder, summary)
     actual = summary.rows
     expected = pd.read_csv(path)
     if name.startswith("a9610d0"):
