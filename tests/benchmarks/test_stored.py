@@ -77,6 +77,7 @@ def store(folder, text, complete=False, expected=0):
     """
     with inline_tune(), without_table(), pytest.MonkeyPatch.context() as patch:
         patch.chdir(folder)
+        patch.setattr(leaderboard, "MARGIN_SEARCHES", 2)
         for stage in () if complete else ("add_controls", "add_second_searches"):
             patch.setattr(leaderboard._Checks, stage, lambda _, stored: stored)
         status, output = command(text)
@@ -146,7 +147,11 @@ def test_repeating_the_command_trains_nothing_and_stores_the_same(stored_folder)
 
 
 @pytest.mark.slow
-def test_a_baseline_is_not_kept_without_the_search_whose_winner_it_tried(lab, stored_folder):
+def test_a_baseline_is_not_kept_without_the_search_whose_winner_it_tried(
+    lab, stored_folder, monkeypatch
+):
+    for stage in ("add_margin", "add_doubled_budget"):
+        monkeypatch.setattr(leaderboard._Checks, stage, lambda _, stored: stored)
     shutil.copytree(stored_folder / "results", "earlier")
     store(".", f"{STORE} --methods local_only --results earlier")
     assert "add them to --only" in store(".", f"{STORE} --only fedavg", expected=2)
@@ -166,7 +171,8 @@ def test_adding_one_baseline_stores_the_same_as_training_all(lab, stored_folder)
 
 
 @pytest.mark.slow
-def test_a_retrained_baseline_loses_its_old_score_at_twice_the_budget(lab):
+def test_a_retrained_baseline_loses_its_old_score_at_twice_the_budget(lab, monkeypatch):
+    monkeypatch.setattr(leaderboard._Checks, "add_margin", lambda _, stored: stored)
     before = lab._stored()
     momentum = 'hyperparameters={"local_only": {"optimizer.momentum": 0.5}},\n    ranges='
     Path("lab.py").write_text(LAB.replace("ranges=", momentum))
@@ -190,7 +196,7 @@ def test_ranges_under_a_name_apply_only_to_that_method(lab):
 @pytest.mark.slow
 def test_a_method_is_tuned_like_the_stored_baselines(lab):
     Path("lab.py").write_text(LAB.replace("ranges=", 'tuner="tpe", ranges='))
-    store(".", STORE)
+    store(".", f"{STORE} --methods fedavg")
     Path("lab.py").write_text(LAB)
     status, output = command(f"sweep lab.py:Mine {OURS} --tune 2 --baselines stored --dry-run")
     assert status == 0 and "the tuner is tpe, as for the benchmark's stored baselines" in output
@@ -409,8 +415,9 @@ def replay(config, rounds):
 
     if "algorithm.finetune_epochs" in config.flat():  # It affects none of the compared columns.
         config = config.replace({"algorithm.finetune_epochs": 0})
+    brief_evaluation = {"eval_every": rounds, "data.eval_clients": 1}
     with pytest.raises(EnoughRoundsError):
-        fs.run(config.replace({"eval_every": rounds, "workers": 0}), on_measure=stop)
+        fs.run(config.replace(brief_evaluation | {"workers": 0}), on_measure=stop)
     return rows[0]
 
 
@@ -454,14 +461,28 @@ def assert_follows_from_its_command(benchmark):
             assert final == pytest.approx(rows[stored.metric].iloc[-1]), method
             replayed[method] = config, rows
     for method, (config, rows) in replayed.items():
+        if benchmark.name == "niid-fmnist":  # A round takes a minute; see the test of LeNet below.
+            continue
+        if (benchmark.name, method) == ("fmnist-personal-v3", "fedavg"):
+            continue  # The server's board replays FedAvg, and this one FedAvg with fine-tuning.
         # The loss depends on aggregation from the second round on, unless clients mix every step.
-        # A round of ten epochs takes minutes, and the other boards replay FedAvg's aggregation.
-        has_long_rounds = method == "fedavg" and config.local.epochs >= 10
-        rounds = 1 if has_long_rounds or config.flat().get("regime.mix_after") == "batch" else 2
+        mixes_every_step = config.flat().get("regime.mix_after") == "batch"
+        rounds = 1 if mixes_every_step or method == "local_only" else 2
         row, expected = replay(config, rounds), rows.iloc[rounds - 1]
         for count in rows.columns.intersection(["gradient_steps", "bytes_sent"]):
             assert row[count] == pytest.approx(expected[count]), f"{method}: {advice}"
         assert is_within_rounding(config, rounds, row["loss"], expected["loss"]), method
+
+
+@pytest.mark.slow
+def test_lenet_starts_to_train_as_in_the_stored_baselines():
+    """The loss after 20 steps comes from code that repeats the stored first round."""
+    benchmark = benchmarks.find("niid-fmnist")
+    stored = baselines.decode(benchmark._stored(with_runs=True).runs[0]["rounds"])
+    config = fs.preset("fedavg", benchmark=benchmark, seed=0)
+    row = replay(config.replace({"local.steps": 20}), 1)
+    assert row["bytes_sent"] == stored["bytes_sent"].iloc[0]
+    assert row["loss"] == pytest.approx(2.21517, abs=1e-3)
 
 
 @pytest.mark.slow
