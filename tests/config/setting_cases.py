@@ -19,6 +19,7 @@ from fedscale.config.settings import inherited_settings
 from fedscale.config.slots import BASES, DEFAULTS
 
 SMALL = {"rounds": 2, "data.clients": 6, "data.train_size": 60, "data.test_size": 20}
+NARROW_CNN = {"backbone.channels": "2-2"}
 
 SMALL_METHODS = {"dfrost": {"data.name": "fashion", "data.partition": "iid", "local.steps": 1}}
 """Further reductions for the methods whose defaults are slower than FedAvg's."""
@@ -254,6 +255,8 @@ class Case:
     selection: dict
     """The method and the settings that select the owner."""
     is_selector: bool = False
+    is_rescaled: bool = False
+    """Whether the value only scales a real default, which is neither 0 nor 1."""
 
     def __str__(self):
         return f"{self.owner} {self.key}={self.value}".strip()
@@ -312,7 +315,8 @@ def slot_cases(slot):
             field = kind.model_fields[name := key.partition(".")[2]]
             current = selection.get(key, inherited.get(name, field.default))
             for value in other_values(key, owner, field, current):
-                yield Case(key, value, owner, selection)
+                is_rescaled = isinstance(current, float) and current not in (0, 1)
+                yield Case(key, value, owner, selection, is_rescaled=is_rescaled and value != 0)
 
 
 def documented_cases():
@@ -369,7 +373,9 @@ def write_files(folder):
         ("fedavg", "other", 1),
         ("fedprox", "other", 2),
     ):
-        fs.run(fs.preset(method, **SMALL | {"rounds": rounds}), results=str(folder / name))
+        fs.run(
+            fs.preset(method, **SMALL | NARROW_CNN | {"rounds": rounds}), results=str(folder / name)
+        )
     rng = np.random.default_rng(0)
     (folder / "custom.py").write_text(CUSTOM)
     (folder / "edges.txt").write_text("".join(f"{u} {(u + 1) % 6}\n" for u in range(6)))

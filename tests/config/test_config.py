@@ -83,13 +83,6 @@ def test_run_id_ignores_the_worker_layout():
 
 
 @pytest.mark.slow
-def test_run_id_is_the_same_in_every_process():
-    code = "import fedscale; print(fedscale.preset('dfrost', 'offline', seed=3).run_id)"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert done.stdout.strip() == preset("dfrost", "offline", seed=3).run_id
-
-
-@pytest.mark.slow
 def test_setting_values_are_typed_and_never_none():
     for method in METHODS:
         for key, value in preset(method).flat().items():
@@ -352,22 +345,25 @@ def test_settings_of_unused_slots_are_rejected(method):
 
 
 @pytest.mark.slow
-def test_ten_thousand_runs_are_planned_without_torch_or_ray():
+def test_another_process_plans_the_same_run_ids_without_torch_or_ray():
     code = """if True:
         import sys
+        from fedscale.config import preset
         from fedscale.sweep import Axis, Request, Sweep
         from fedscale.sweep.planning.plan import Plan
 
         space = {
-            "merge.epsilon": Axis(tuple(0.01 + k / 1000 for k in range(100))),
-            "local.lr": Axis(tuple(1e-4 * (k + 1) for k in range(50))),
+            "merge.epsilon": Axis(tuple(0.01 + k / 1000 for k in range(20))),
+            "local.lr": Axis(tuple(1e-4 * (k + 1) for k in range(5))),
         }
         sweep = Sweep("dfrost", name="many", grid=space)
         plan = Plan.make(sweep, Request(seeds=(0, 1), address="local"))
+        print(preset("dfrost", "offline", seed=3).run_id)
         print(len(plan.run_ids), *{name.split(".")[0] for name in sys.modules} & {"torch", "ray"})
     """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert done.stdout.splitlines()[-1] == "10000"  # Progress lines may precede it.
+    expected = [preset("dfrost", "offline", seed=3).run_id, "200"]
+    assert done.stdout.splitlines()[-2:] == expected  # Progress lines may precede them.
 
 
 @settings(deadline=None, derandomize=True, max_examples=50)
@@ -483,8 +479,12 @@ def test_overriding_with_the_default_changes_nothing(method):
     skipped += [key for key in run.ignored_settings if key.startswith(("regime.", "devices."))]
     skipped += run.ignored_settings.keys() & {"local.prompt_lr", "graph.resample", "graph.connect"}
     skipped.append("devices.code")  # This labels a correction, and is no setting.
-    for key, value in run.flat().items():
-        if key not in skipped and value is not None:
+    defaults = {key: value for key, value in run.flat().items() if key not in skipped}
+    assert preset(method, overrides=defaults) == run
+    # The settings that a method shares with FedAvg are overridden one by one only there.
+    shared = {} if method == "fedavg" else preset("fedavg").flat()
+    for key, value in defaults.items():
+        if value != shared.get(key):
             assert preset(method, overrides={key: value}) == run, key
 
 

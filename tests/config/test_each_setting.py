@@ -3,6 +3,8 @@
 A case selects the component that owns the setting, and otherwise only makes the run small. The run
 must complete under a new run ID. A setting that needs others must be refused in one line without
 them, and complete with them. The tables in `setting_cases` list these and the other exceptions.
+
+A case only configures its run if another case trains through the same code: see `needs_training`.
 """
 
 from contextlib import suppress
@@ -18,6 +20,7 @@ from fedscale.models.pretrained import registry
 from tests.config import setting_cases as cases
 
 CASES = list(cases.documented_cases())
+WITH_TRAINED_SETTING = [case.selection for case in CASES if case.owner and not case.is_rescaled]
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -46,6 +49,8 @@ def configure(pairs):
     small = cases.SMALL | cases.SMALL_METHODS.get(method, {})
     if settings.keys() & {"data.folds", "data.validation"}:  # These runs use no test set.
         del small["data.test_size"]
+    if method != "dfrost" and "backbone.name" not in settings:
+        small |= cases.NARROW_CNN
     return fs.preset(method, overrides=small | settings)
 
 
@@ -63,6 +68,17 @@ def assert_refused(settings):
     assert len(str(refusal.value).splitlines()) == 1
 
 
+def needs_training(case, settings):
+    """Return whether a case reaches code that no other one does.
+
+    A component trains with its defaults unless it already trains with one of its settings changed.
+    In both ways, it reads the numbers that other cases only scale.
+    """
+    if case.is_selector:
+        return settings not in WITH_TRAINED_SETTING
+    return not case.is_rescaled or bool(case.look_up(cases.COMPANIONS))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES, ids=str)
 def test_a_setting_works_alone(case):
@@ -73,7 +89,7 @@ def test_a_setting_works_alone(case):
     if companions := case.look_up(cases.COMPANIONS):
         assert_refused(settings)
         settings |= companions | case.setting
-    if case.key not in cases.NEED_RAY:
+    if case.key not in cases.NEED_RAY and needs_training(case, settings):
         assert_completes(settings)
 
     changed = run_id(settings)

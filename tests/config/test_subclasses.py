@@ -30,7 +30,8 @@ def selections():
 @pytest.mark.slow
 @pytest.mark.parametrize(("slot", "settings"), list(selections()))
 def test_a_subclass_with_its_own_setting_trains(slot, settings):
-    config = configure(tuple(settings.items()))
+    rounds = 2 if settings.get("algorithm.name") == "ccvr" else 1  # Its last one only calibrates.
+    config = configure(tuple((settings | {"rounds": rounds}).items()))
     built_in = getattr(config, slot)
 
     class Variant(type(built_in)):

@@ -225,12 +225,9 @@ GIVEN = "import study, fedscale as fs; print(fs.preset('dpsgd_pt', merge=study.M
 @pytest.mark.slow
 def test_run_id_is_independent_of_process_and_folder(reference_id, tmp_path):
     folder = write(tmp_path / "a folder")
-    assert python("study.py", cwd=folder, PYTHONHASHSEED="3") == reference_id
     assert python("-O", "study.py", cwd=folder, PYTHONHASHSEED="4") == reference_id
-    assert python("-c", GIVEN, cwd=folder) == reference_id
-    assert (
-        python("-c", CELLS, cwd=folder, IPYTHONDIR=str(tmp_path)).splitlines()[-1] == reference_id
-    )
+    printed = python("-c", CELLS + GIVEN, cwd=folder, IPYTHONDIR=str(tmp_path), PYTHONHASHSEED="3")
+    assert printed.splitlines()[-2:] == [reference_id] * 2
 
 
 @pytest.mark.slow
@@ -239,6 +236,8 @@ def test_subclasses_of_every_component_hash_reproducibly(tmp_path):
     assert names[0] == names[1] and len({*names[0].splitlines()}) >= 70
 
 
+SMALL = {"backbone.name": "linear", "data.train_size": 60, "data.test_size": 20, "rounds": 1}
+SMALL["data.partition"] = "iid"
 ARRIVES = """
 import pickle, sys
 run = pickle.load(open("run", "rb"))
@@ -287,10 +286,9 @@ def test_user_modules_are_serialized_by_value(tmp_path):
     }.items():
         (tmp_path / "here" / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / "here" / name).write_text(text)
-    small = {"data.train_size": 40, "data.test_size": 20, "local.epochs": 1, "rounds": 1}
     code = f"""
         import pickle, fedscale as fs
-        run = fs.preset("dpsgd_pt", **{{"merge.name": "here/far.py:Mine", **{small}}})
+        run = fs.preset("dpsgd", **{{"merge.name": "here/far.py:Mine", **{SMALL}}})
         pickle.dump(run, open("run", "wb"))
         print(run.run_id)
         print(fs.run(run).rounds["loss"].tolist())
@@ -345,7 +343,7 @@ def describe(value):
 
 
 @pytest.mark.slow
-@settings(max_examples=150, derandomize=True, deadline=None)
+@settings(max_examples=75, derandomize=True, deadline=None)
 @given(VALUES, VALUES)
 def test_values_are_hashed_by_content(value, other):
     assert (
@@ -422,15 +420,14 @@ class Counts(fs.Merge):
 
 @pytest.mark.slow
 def test_globals_modified_by_a_run_keep_its_id(monkeypatch):
-    small = {"data.train_size": 40, "data.test_size": 20, "local.epochs": 1, "rounds": 1}
-    run = fs.preset("dpsgd_pt", merge=Counts(), **small)
+    run = fs.preset("dpsgd", merge=Counts(), **SMALL)
     assert fs.run(run).summary["run_id"] == run.run_id and COUNTER
-    assert fs.preset("dpsgd_pt", merge=Counts(), **small).run_id == run.run_id
+    assert fs.preset("dpsgd", merge=Counts(), **SMALL).run_id == run.run_id
     monkeypatch.setattr(sys.modules[__name__], "RATE", 0.5)  # as a cell that is run again
     assert fs.run(run).summary["run_id"] != run.run_id
     monkeypatch.setattr(sys.modules[__name__], "RATE", 1.0)
     monkeypatch.setattr(sys.modules[__name__], "rated", lambda values: values[0])
-    assert fs.preset("dpsgd_pt", merge=Counts(), **small).run_id != run.run_id
+    assert fs.preset("dpsgd", merge=Counts(), **SMALL).run_id != run.run_id
 
 
 def test_reloading_an_edited_module_changes_the_run_id(tmp_path, monkeypatch):

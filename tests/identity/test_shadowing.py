@@ -18,18 +18,24 @@ def python(folder, code):
 
 
 @pytest.mark.slow
-def test_a_user_file_named_analysis_is_not_imported(tmp_path):
+def test_user_files_may_have_the_names_of_fedscales_folders(tmp_path):
     records.write_sweep(tmp_path / "results", epsilons=(0.1, 1.0))
     (tmp_path / "analysis.py").write_text("raise SystemExit('it is mine')\n")
+    for name in ("data", "sweeps", "metrics"):
+        (tmp_path / f"{name}.py").write_text(f"mine = {name!r}\n")
     code = """
 import fedscale
+import data, metrics
 from fedscale.cli.main import cli
 from fedscale.report.figures.curves import epsilon_curve
 
+fedscale.preset("dfrost", "offline")
+print(data.mine, metrics.mine)
 epsilon_curve(fedscale.load("results/eps"))
 cli(["report"])
 """
-    assert "results/figures/eps.png" in python(tmp_path, code)
+    output = python(tmp_path, code)
+    assert output.startswith("data metrics\n") and "results/figures/eps.png" in output
 
 
 @pytest.mark.slow
@@ -42,17 +48,3 @@ from analysis import common, mine
 print(mine.x, common.__name__)
 """
     assert python(tmp_path, code) == "mine analysis.common\n"
-
-
-@pytest.mark.slow
-def test_user_files_may_have_the_names_of_fedscales_folders(tmp_path):
-    for name in ("data", "analysis", "sweeps", "metrics"):
-        (tmp_path / f"{name}.py").write_text(f"mine = {name!r}\n")
-    code = """
-import fedscale as fs
-import data, metrics
-
-fs.preset("dfrost", "offline")
-print(data.mine, metrics.mine)
-"""
-    assert python(tmp_path, code) == "data metrics\n"
