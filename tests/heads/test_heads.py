@@ -16,7 +16,9 @@ from fedscale.local.statistics import pack_symmetric, unpack_symmetric
 from fedscale.regimes.graphs import mixing
 from tests.engine.test_methods import config, finish, run
 
+pytestmark = pytest.mark.usefixtures("small_transformers")
 GRAM = "sent.stats.gram"
+WIDTH = 32
 
 
 def test_server_head_matches_pooled_ridge():
@@ -90,7 +92,7 @@ def test_message_size():
     c = config("fedopal")
     result = finish(run(c))
     row = result.tables["rounds"][-1]
-    d, K, n = 192, 40, c.prompts.count
+    d, K, n = WIDTH, 40, c.prompts.count
     one = 8 * (d * (d + 1) // 2 + d * K) + 4 * n * d
     assert row["bytes_sent"] == c.data.clients * one
     assert row["bytes_prompts"] == c.data.clients * 4 * n * d
@@ -108,8 +110,8 @@ def test_restat_recomputes_statistics():
 
 
 def test_singular_system_fails_the_run_with_a_remedy():
-    c = config("fedcgs", **{"head.lam": 0.0, "data.train_size": 40})
-    with pytest.raises(ClientFailedError, match=r"head\.lam=0: .*rank \d+ of 192.*head\.lam > 0"):
+    c = config("fedcgs", **{"head.lam": 0.0, "data.train_size": 20})
+    with pytest.raises(ClientFailedError, match=r"head\.lam=0: .*rank \d+ of 32.*head\.lam > 0"):
         finish(run(c))
 
 
@@ -119,7 +121,7 @@ def test_normalisation_changes_the_statistics():
         finish(run(config("afl", **{"head.normalise": on}))).payload()[GRAM] for on in (False, True)
     )
     packed = scaled[0] * 4
-    diagonal = packed[np.cumsum([0, *range(192, 1, -1)])]
+    diagonal = packed[np.cumsum([0, *range(WIDTH, 1, -1)])]
     total = run(config("afl")).shares["samples"].sum()
     assert diagonal.sum() == pytest.approx(total, rel=1e-3)
     assert plain[0].sum() != pytest.approx(scaled[0].sum())

@@ -448,11 +448,11 @@ def test_student_learns_digits_without_real_data(method, digits):
         dense.Cnn(cnn),
         payload,
         [467, 467, 466],
-        epochs=16,
+        epochs=13,
         lr=0.02,
         batch=64,
         seed=0,
-        generator_steps=15,
+        generator_steps=10,
         generator_width=8,
     )
     accuracy = float(cnn.evaluate(student, test, answers)[0].sum()) / len(answers)

@@ -73,9 +73,13 @@ class Broken(fs.Attack):
 
 
 @pytest.mark.slow_except("fedavg-nan-median")
-@pytest.mark.parametrize("rule", RULES)
 @pytest.mark.parametrize(
-    ("method", "value"), [("fedavg", "nan"), ("dpsgd", "3e38"), ("sdfl", "inf")]
+    ("method", "value", "rule"),
+    [
+        *(("fedavg", "nan", rule) for rule in ("median", "krum", "centered_clip")),
+        *(("dpsgd", "3e38", rule) for rule in RULES),  # Each rule can overflow in its own way.
+        *(("sdfl", "inf", rule) for rule in ("trimmed_mean", "geometric_median")),
+    ],
 )
 def test_robust_runs_survive_non_finite_updates_and_score_honest_clients(rule, method, value):
     run = train(

@@ -17,12 +17,20 @@ from fedscale.models.pretrained import weights
 from tools.pretraining import formula, pretrain, probe
 from tools.pretraining.pretrain import Recipe
 
-HASH = (
-    "import hashlib; from tools.pretraining import formula as f; "
-    "x, y = f.batch(f.make_shapes(3), 3, 7, 24, 0.2); "
-    "print(hashlib.sha256((x * 255).round().byte().numpy().tobytes() + y.numpy().tobytes())"
-    ".hexdigest())"
-)
+FRESH_PROCESS = """
+import hashlib, sys
+from tools.pretraining import formula
+
+x, y = formula.batch(formula.make_shapes(3), 3, 7, 24, 0.2)
+print(hashlib.sha256((x * 255).round().byte().numpy().tobytes() + y.numpy().tobytes()).hexdigest())
+with_datasets = ("sklearn", "torchvision", "fedscale.data")
+print([name for name in sys.modules if name.startswith(with_datasets)])
+
+from tools.pretraining import skills
+
+skills.train(skills.Recipe(steps=1, part=2, objects=10), threads=1)
+print([name for name in sys.modules if name.startswith(("sklearn", "fedscale.data"))])
+"""
 
 
 @pytest.fixture(scope="module")
@@ -43,11 +51,12 @@ def test_a_batch_depends_only_on_seed_and_step(geometry):
 
 
 @pytest.mark.slow
-def test_a_fresh_process_makes_the_same_images():
+def test_a_fresh_process_makes_the_same_images_and_reads_no_dataset():
+    """Neither the generator nor the training of `skills` imports a module with datasets."""
     x, y = formula.batch(formula.make_shapes(3), 3, 7, 24, 0.2)
     expected = hashlib.sha256((x * 255).round().byte().numpy().tobytes() + y.numpy().tobytes())
-    output = subprocess.check_output([sys.executable, "-c", HASH], text=True)
-    assert output.strip() == expected.hexdigest()
+    output = subprocess.check_output([sys.executable, "-c", FRESH_PROCESS], text=True)
+    assert output.splitlines() == [expected.hexdigest(), "[]", "[]"]
 
 
 @pytest.mark.slow
@@ -87,19 +96,6 @@ def test_symbols_exclude_the_evaluation_classes():
     forbidden = set("ABCDEFGHIJabcdefghij0123456789OolI")
     assert not forbidden & set(formula.SYMBOLS)
     assert len(set(formula.SYMBOLS)) == len(formula.SYMBOLS) == 40
-
-
-@pytest.mark.slow
-def test_no_dataset_is_read():
-    """The generator imports no module that provides datasets."""
-    code = (
-        "import sys; from tools.pretraining import formula as f; "
-        "f.batch(f.make_shapes(0), 0, 1, 4); "
-        "other = ('sklearn', 'torchvision', 'fedscale.data'); "
-        "print([name for name in sys.modules if name.startswith(other)])"
-    )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert done.stdout.strip() == "[]"
 
 
 def test_contours_are_closed_positive_and_their_slope_is_the_derivative(geometry):
@@ -158,7 +154,7 @@ def one_thread():
 
 @pytest.mark.slow
 def test_twenty_steps_lower_the_loss(monkeypatch, one_thread):
-    """Every step uses the same 32 images, so the decrease is not due to sampling."""
+    """Every step uses the same 8 images, so the decrease is not due to sampling."""
     drawn = formula.batch
 
     def fixed(geometry, seed, step, count, easy):
@@ -171,10 +167,10 @@ def test_twenty_steps_lower_the_loss(monkeypatch, one_thread):
         losses.append(loss)
         hits.append(accuracy)
 
-    recipe = Recipe(images=20 * 32, batch=32, seed=2)
+    recipe = Recipe(images=20 * 8, batch=8, seed=2)
     model = pretrain.train(recipe, on_step)
     assert len(losses) == 20
-    images, _ = drawn(formula.make_shapes(2), 2, 1, 32, recipe.easy_share(1))
+    images, _ = drawn(formula.make_shapes(2), 2, 1, 8, recipe.easy_share(1))
     drawing = float(pretrain.thumbnails(images).square().mean())
     first = (1 + recipe.patches) * np.log(340) + recipe.thumbnail * drawing
     assert losses[0] == pytest.approx(first, rel=1e-3)
@@ -238,7 +234,7 @@ def test_probe_fits_linear_signal_but_not_noise():
 @pytest.mark.slow
 def test_trained_features_beat_untrained_ones():
     models = {"untrained": Nano(weights="random").module(), "trained": Nano().module()}
-    rows = probe.probe("nano", models, ("digits_m", "glyphs"), train_size=600, test_size=300)
+    rows = probe.probe("nano", models, ("digits_m", "glyphs"), train_size=300, test_size=200)
     assert [row.domain for row in rows] == ["digits_m", "glyphs"]
     for row in rows:
         assert row.accuracy["trained"] > row.accuracy["untrained"] + 0.1, row

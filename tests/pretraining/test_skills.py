@@ -1,8 +1,5 @@
 """Pretraining of `skills`: synthetic scenes, training loop and weights file."""
 
-import subprocess
-import sys
-
 import numpy as np
 import pytest
 import torch
@@ -63,19 +60,6 @@ def test_scenes_depend_only_on_the_random_stream(objects):
     other = scenes.compose(objects, stream(0, "pretrain", 6), 8)
     assert torch.equal(first.images, second.images) and torch.equal(first.marks, second.marks)
     assert not torch.equal(first.images, other.images)
-
-
-@pytest.mark.slow
-def test_no_data_set_is_read():
-    """Training imports no module that provides datasets."""
-    code = (
-        "import sys; from tools.pretraining import skills as s; "
-        "s.train(s.Recipe(steps=1, part=2, objects=10), threads=1); "
-        "other = ('sklearn', 'fedscale.data'); "
-        "print([name for name in sys.modules if name.startswith(other)])"
-    )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert done.stdout.strip() == "[]"
 
 
 @pytest.mark.slow

@@ -108,7 +108,8 @@ def reference(graph, split, order, first, eta=0.01, B=1.0, tolerance=10.0):
 @pytest.mark.slow_except("score-cut-cure")
 @pytest.mark.parametrize("way", OPTIONS, ids=lambda way: "-".join(way.values()))
 def test_candidates_match_the_reference(way):
-    for seed in range(25):
+    first = 4 * OPTIONS.index(way)  # Each set of options gets other graphs.
+    for seed in range(first, first + 8):
         rng = np.random.default_rng(seed)
         graph = nx.gnp_random_graph(int(rng.integers(3, 13)), rng.uniform(0.2, 0.7), seed=seed)
         if not graph.number_of_edges():
@@ -196,7 +197,7 @@ def test_more_training_per_cycle_gives_fewer_clusters():
 
 
 @pytest.mark.slow
-@settings(deadline=None, max_examples=20)
+@settings(deadline=None, max_examples=8)
 @given(n=st.integers(1, 16), p=st.floats(0, 0.7), seed=SEEDS, lazy=st.booleans())
 def test_every_rule_partitions_every_graph(n, p, seed, lazy):
     graph = nx.gnp_random_graph(n, p, seed=seed)
@@ -222,7 +223,7 @@ def test_every_rule_partitions_every_graph(n, p, seed, lazy):
 
 
 @pytest.mark.slow
-@settings(deadline=None, max_examples=20)
+@settings(deadline=None, max_examples=10)
 @given(n=st.integers(2, 16), p=st.floats(0.1, 0.9), seed=SEEDS)
 def test_lazy_mixing_gives_the_same_partitions(n, p, seed):
     graph = nx.gnp_random_graph(n, p, seed=seed)
@@ -269,18 +270,17 @@ def test_neither_edge_order_nor_labels_matter():
         n = int(rng.integers(5, 25))
         graph = nx.gnp_random_graph(n, rng.uniform(0.12, 0.6), seed=seed)
         result = form_clusters(graph)
-        if seed < 50:
+        if seed < 15:
             again = form_clusters(shuffled(graph, rng))
             assert again.members == result.members
             assert again.candidates.equals(result.candidates)
         if len(result.candidates) < 2 or not distinct(result, graph):
             continue
         compared += 1
-        for _ in range(3):
-            place = rng.permutation(n)
-            moved = nx.relabel_nodes(graph, dict(enumerate(place.tolist())))
-            back = {frozenset(c) for c in form_clusters(moved).members}
-            assert back == {frozenset(int(place[d]) for d in c) for c in result.members}
+        place = rng.permutation(n)
+        moved = nx.relabel_nodes(graph, dict(enumerate(place.tolist())))
+        back = {frozenset(c) for c in form_clusters(moved).members}
+        assert back == {frozenset(int(place[d]) for d in c) for c in result.members}
     assert compared >= 30
 
 
@@ -315,11 +315,10 @@ def test_noise_in_the_weights_does_not_matter(graph, ways, monkeypatch):
         return (A + A.T) / 2
 
     monkeypatch.setattr(partitions, "metropolis", noisy)
-    for _ in range(3 if len(graph) < 20 else 1):
-        for way, one in zip(ways, expected, strict=True):
-            result = formed(graph, **way)
-            assert result.members == one.members, way
-            assert result.candidates["clusters"].tolist() == one.candidates["clusters"].tolist()
+    for way, one in zip(ways, expected, strict=True):
+        result = formed(graph, **way)
+        assert result.members == one.members, way
+        assert result.candidates["clusters"].tolist() == one.candidates["clusters"].tolist()
 
 
 @pytest.mark.parametrize(

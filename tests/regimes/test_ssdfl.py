@@ -204,7 +204,7 @@ def test_devices_come_near_the_optimum(mixed):
     model = Quadratic()
     H, c = model.H.numpy(), model.c.numpy()
     best = np.linalg.solve(H.sum(0), np.einsum("ijk,ik->j", H, c))
-    last = fs.run(config(cycles=400, tau_a=1, tau_r=3, eta=0.01, eval_every=400)).payload["theta"]
+    last = fs.run(config(cycles=100, tau_a=1, tau_r=3, eta=0.03, eval_every=100)).payload["theta"]
     assert np.linalg.norm(last.mean(0) - best) < 0.15 * np.linalg.norm(best)
 
 

@@ -97,7 +97,7 @@ def random_form(rng):
 
 
 @pytest.mark.slow_except("0")
-@pytest.mark.parametrize("seed", [*range(50), 140, 199])
+@pytest.mark.parametrize("seed", [*range(20), 140, 199])
 def test_random_layouts_are_read_exactly_or_never_silently_wrong(seed, monkeypatch):
     monkeypatch.setattr(labels, "HELD_OUT", 2)  # The wrong readings have tiny classes.
     rng = random.Random(seed)

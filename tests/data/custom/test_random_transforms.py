@@ -43,6 +43,12 @@ SMALL = {"data.clients": 2, "data.partition": "iid", "regime.participation": 1, 
 UNAUGMENTED = distinct(x for x, _ in Images(range(60), PLAIN))
 
 
+@pytest.fixture
+def few_hashed_draws(monkeypatch):
+    """Shorten the scan that identifies the transforms, which takes longer than these runs."""
+    monkeypatch.setattr(torch_lazy, "_HASHED_DRAWS", 16)
+
+
 def losses(config):
     return fs.run(config).rounds["loss"].tolist()
 
@@ -82,6 +88,7 @@ def test_training_sees_exactly_the_crops_and_flips_of_a_data_loader(monkeypatch)
 
 
 @pytest.mark.parametrize("noise", ["torch", "numpy", "python", "attribute"])
+@pytest.mark.usefixtures("few_hashed_draws")
 def test_draws_follow_from_the_seed_and_leave_the_generators_alone(noise, monkeypatch):
     results = []
     for state, seed in ((1, 0), (2, 0), (2, 1)):
@@ -140,6 +147,7 @@ WRAPPERS = {
 
 
 @pytest.mark.parametrize("wrapper", WRAPPERS)
+@pytest.mark.usefixtures("few_hashed_draws")
 def test_only_training_is_augmented(wrapper, monkeypatch, caplog):
     data = WRAPPERS[wrapper](Images(range(60), cropping()))
     for keys in ({}, {"data.validation": 0.3}):
@@ -160,6 +168,7 @@ def test_a_random_test_set_is_read_without_augmentation():
 
 
 @pytest.mark.parametrize("library", [transforms, v2])
+@pytest.mark.usefixtures("few_hashed_draws")
 def test_the_fixed_view_keeps_sizes_and_constant_steps(library):
     turn = library.RandomRotation((90, 90))
     steps = [library.RandomResizedCrop(8), turn, library.RandAugment(), library.ColorJitter(0.4)]
@@ -173,6 +182,7 @@ def add_noise(x):
     return x + torch.randn_like(x)
 
 
+@pytest.mark.usefixtures("few_hashed_draws")
 def test_the_test_set_lends_its_transform_in_place_of_an_unknown_one():
     config = configure(
         splits(transforms.Compose([PLAIN, transforms.Lambda(add_noise)])),
@@ -181,6 +191,7 @@ def test_the_test_set_lends_its_transform_in_place_of_an_unknown_one():
     assert distinct(samples(config.data.load().test)) <= UNAUGMENTED
 
 
+@pytest.mark.usefixtures("few_hashed_draws")
 def test_a_clients_test_set_lends_its_transform_too():
     noisy = transforms.Compose([PLAIN, transforms.Lambda(add_noise)])
     data = {
@@ -215,6 +226,7 @@ def read_epochs(reader, count):
 
 
 @pytest.mark.parametrize("has_two_inputs", [False, True])
+@pytest.mark.usefixtures("few_hashed_draws")
 def test_any_changed_sample_ends_the_run_but_another_decoder_does_not(has_two_inputs, monkeypatch):
     monkeypatch.setattr(torch_lazy, "_READS_PER_CHECK", 3)
     dataset = Edited(has_two_inputs)
@@ -247,6 +259,7 @@ def test_a_rare_transform_with_its_own_generator_is_noticed():
     assert all(is_random(RarelyNoisy(seed)) for seed in range(5))
 
 
+@pytest.mark.usefixtures("few_hashed_draws")
 def test_other_held_out_samples_are_drawn_once(caplog):
     tests = [configure(Noisy("numpy"), seed=seed).data.load().test for seed in (0, 1)]
     assert np.array_equal(*map(samples, tests))
@@ -260,6 +273,7 @@ class Loop(fs.Algorithm):
         return super().client_update(client, message)
 
 
+@pytest.mark.usefixtures("few_hashed_draws")
 def test_every_training_path_draws_the_same_samples():
     expected = losses(configure(splits()))
     assert losses(configure(splits(), fast_paths=False)) == pytest.approx(expected, abs=1e-5)
@@ -280,6 +294,7 @@ def test_every_training_path_draws_the_same_samples():
         ("fedavg", {"privacy.name": "dp_sgd", "privacy.epsilon": 8, "local.batch_size": 1}),
     ],
 )
+@pytest.mark.usefixtures("few_hashed_draws")
 def test_methods_train_on_fresh_draws(method, keys, monkeypatch):
     inputs, _ = training_batches(configure(splits(), method, **keys), monkeypatch)
     assert len(distinct(inputs)) > 0.7 * len(inputs) > 40
@@ -299,6 +314,7 @@ class Shapes(torch.utils.data.Dataset):
         return self.transforms(image, tv_tensors.Mask((image[0] > 0.5).to(torch.uint8) * 255))
 
 
+@pytest.mark.usefixtures("few_hashed_draws")
 def test_masks_move_with_their_images(monkeypatch):
     keys = {"task.name": "segmentation", "local.random_flip": True, "data.mask_classes": "0+255"}
     model = torch.nn.Conv2d(3, 2, 1)
@@ -323,12 +339,14 @@ class TwoInputs(torch.nn.Module):
         return self.head(torch.cat([image.flatten(1), age], 1))
 
 
+@pytest.mark.usefixtures("few_hashed_draws")
 def test_samples_with_several_inputs_are_augmented(monkeypatch):
     config = fs.preset("fedavg", data=WithAge(range(40), cropping()), backbone=TwoInputs(), **SMALL)
     inputs, _ = training_batches(config.replace({"rounds": 1}), monkeypatch)
     assert len(distinct(inputs)) > 40
 
 
+@pytest.mark.usefixtures("few_hashed_draws")
 def test_pil_images_stay_bytes_and_can_be_rotated(monkeypatch):
     keys = {"data.rotation": 90, "data.client_groups": 2, "data.local_test": 0.25}
     data = Images(range(60), transforms.RandomHorizontalFlip())
@@ -363,6 +381,7 @@ def noisy_collate(items):
     return x + torch.rand_like(x), y
 
 
+@pytest.mark.usefixtures("few_hashed_draws")
 def test_a_mixing_collate_fn_leaves_the_augmented_dataset_as_it_is():
     dataset = Images(range(40), cropping())
     mixed, plain = (configure(DataLoader(dataset, 8, collate_fn=own)) for own in (mixup, None))
@@ -384,6 +403,7 @@ def test_what_cannot_be_repeated_is_refused():
             configure(data)
 
 
+@pytest.mark.usefixtures("few_hashed_draws")
 def test_a_dataset_that_cannot_be_pickled_is_named():
     train, test = splits()
     train.lock = threading.Lock()
@@ -398,6 +418,7 @@ def folder_dataset(root, count):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("few_hashed_draws")
 def test_samples_stay_in_their_files(tmp_path, monkeypatch):
     monkeypatch.setattr(ondemand, "MAX_LAZY_CACHE_BYTES", 0)
     monkeypatch.setattr(LazySamples, "__array__", None)
@@ -417,6 +438,7 @@ def test_moving_the_files_keeps_the_run_id(tmp_path):
     assert first.run_id == second.run_id
 
 
+@pytest.mark.usefixtures("few_hashed_draws")
 def test_missing_files_are_reported_before_training(tmp_path, monkeypatch):
     config = configure(folder_dataset(tmp_path / "images", 20))
     problem = load_problem(config)

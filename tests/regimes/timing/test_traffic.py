@@ -4,6 +4,9 @@ If one client's link is the only slow part, a run lasts as long as that client's
 durations for all choices of that client must add up to the bytes that the run recorded.
 """
 
+import math
+from itertools import product
+
 import pytest
 import torch
 
@@ -15,6 +18,11 @@ from tests.support.tabular import config, dataset
 from tests.support.tiny_run import finish
 
 BYTE_PER_SECOND, FAST = 8e-6, 1e20
+SECONDS_PER_BYTE = {
+    "upload": {"upload": 1},
+    "download": {"download": 1},
+    "both": {"upload": 1, "download": math.pi},  # No error in one can cancel one in the other.
+}
 
 
 class OneSlowLink(fs.Devices):
@@ -24,9 +32,10 @@ class OneSlowLink(fs.Devices):
 
     def device(self, client, rng):
         rates = {"upload": FAST, "download": FAST}
-        return fs.Device(
-            FAST, **rates | {self.direction: BYTE_PER_SECOND} if self.is_slow(client) else rates
-        )
+        if self.is_slow(client):
+            for link, seconds in SECONDS_PER_BYTE[self.direction].items():
+                rates[link] = BYTE_PER_SECOND / seconds
+        return fs.Device(FAST, **rates)
 
     def is_slow(self, client):
         return self.slow in (client, -1)
@@ -51,7 +60,7 @@ EVERYONE = {"regime.participation": 1}
 LORA = EVERYONE | {"backbone": network, "backbone.train": "lora", "backbone.rank": 4}
 ONE_AT_A_TIME = {"regime.concurrency": 1}
 DEEP, PUBLIC = {"backbone": network}, {"data.public": "6"}
-METHODS = {
+WITH_SERVER = {
     "server": ("fedavg", EVERYONE),
     "sampled and compressed": ("fedavg", {"regime.participation": 0.6, "compression": "topk"}),
     "adaptive clipping": ("fedavg", EVERYONE | {"privacy": "adaptive", "privacy.noise": 0}),
@@ -64,8 +73,13 @@ METHODS = {
     "fedmd": ("fedmd", EVERYONE | PUBLIC),
     "feddyn": ("feddyn", EVERYONE),
     "ditto": ("ditto", EVERYONE),
-    "fedper in gossip": ("fedper", DEEP | PATH | {"regime.name": "gossip"}),
     "buffered fedper": ("fedper", DEEP | ONE_AT_A_TIME | {"regime.name": "fedbuff"}),
+    "fedasync": ("fedasync", ONE_AT_A_TIME | {"compression": "topk"}),
+    "fedbuff": ("fedbuff", ONE_AT_A_TIME | {"regime.buffer": 2}),
+}
+"""A client's uploads and downloads do not overlap here, so one run can measure both."""
+WITH_PEERS = {
+    "fedper in gossip": ("fedper", DEEP | PATH | {"regime.name": "gossip"}),
     "d2": ("d2", PATH),
     "gossip": ("dpsgd", PATH),
     "compressed gossip": ("dpsgd", PATH | {"compression": "quantize"}),
@@ -73,22 +87,25 @@ METHODS = {
     "push-sum": ("sgp", {"graph.name": "directed_ring"}),
     "clusters": ("sdfl", PATH | {"regime.tau_a": 1}),
     "tt-hf": ("tthf", {"regime": TwoClustersWithServer(), **PATH, "regime.tau_a": 1}),
-    "fedasync": ("fedasync", ONE_AT_A_TIME | {"compression": "topk"}),
-    "fedbuff": ("fedbuff", ONE_AT_A_TIME | {"regime.buffer": 2}),
 }
+METHODS = WITH_SERVER | WITH_PEERS
 COLUMNS = {"upload": "bytes_sent", "download": "bytes_downloaded"}
 
 
 def assert_agrees(run_with, clients, direction):
     runs = [run_with(OneSlowLink(slow=slow, direction=direction)) for slow in clients]
-    recorded = sum(column(runs[0], COLUMNS[direction]))
-    assert recorded > 0
-    assert sum(column(run)[-1] for run in runs) == pytest.approx(recorded)
+    expected = 0
+    for link, seconds in SECONDS_PER_BYTE[direction].items():
+        recorded = sum(column(runs[0], COLUMNS[link]))
+        assert recorded > 0
+        expected += seconds * recorded
+    assert sum(column(run)[-1] for run in runs) == pytest.approx(expected)
 
 
 @pytest.mark.slow_except("sampled *")
-@pytest.mark.parametrize("direction", COLUMNS)
-@pytest.mark.parametrize("case", METHODS)
+@pytest.mark.parametrize(
+    ("case", "direction"), [*product(WITH_SERVER, ["both"]), *product(WITH_PEERS, COLUMNS)]
+)
 def test_transfers_take_as_long_as_the_recorded_bytes(case, direction):
     method, keys = METHODS[case]
     clients = [-1] if "regime.concurrency" in keys else range(3)  # -1 makes all links slow.
@@ -122,10 +139,9 @@ def test_ntk_dfl_sends_jacobians(direction):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("small_transformers")
-@pytest.mark.parametrize("direction", COLUMNS)
-def test_fedpft_sends_mixtures_of_different_sizes(direction):
+def test_fedpft_sends_mixtures_of_different_sizes():
     def run_with(devices):
         keys = {"devices": devices, "data.train_size": 120}
         return finish(test_methods.run(test_methods.config("fedpft", **keys)))
 
-    assert_agrees(run_with, range(4), direction)
+    assert_agrees(run_with, range(4), "both")
