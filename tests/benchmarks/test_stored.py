@@ -461,28 +461,17 @@ def assert_follows_from_its_command(benchmark):
             assert final == pytest.approx(rows[stored.metric].iloc[-1]), method
             replayed[method] = config, rows
     for method, (config, rows) in replayed.items():
-        if benchmark.name == "niid-fmnist":  # A round takes a minute; see the test of LeNet below.
-            continue
         if (benchmark.name, method) == ("fmnist-personal-v3", "fedavg"):
             continue  # The server's board replays FedAvg, and this one FedAvg with fine-tuning.
         # The loss depends on aggregation from the second round on, unless clients mix every step.
+        # A round of ten epochs takes minutes, and the other boards replay FedAvg's aggregation.
+        has_long_rounds = method == "fedavg" and config.local.epochs >= 10
         mixes_every_step = config.flat().get("regime.mix_after") == "batch"
-        rounds = 1 if mixes_every_step or method == "local_only" else 2
+        rounds = 1 if has_long_rounds or mixes_every_step or method == "local_only" else 2
         row, expected = replay(config, rounds), rows.iloc[rounds - 1]
         for count in rows.columns.intersection(["gradient_steps", "bytes_sent"]):
             assert row[count] == pytest.approx(expected[count]), f"{method}: {advice}"
         assert is_within_rounding(config, rounds, row["loss"], expected["loss"]), method
-
-
-@pytest.mark.slow
-def test_lenet_starts_to_train_as_in_the_stored_baselines():
-    """The loss after 20 steps comes from code that repeats the stored first round."""
-    benchmark = benchmarks.find("niid-fmnist")
-    stored = baselines.decode(benchmark._stored(with_runs=True).runs[0]["rounds"])
-    config = fs.preset("fedavg", benchmark=benchmark, seed=0)
-    row = replay(config.replace({"local.steps": 20}), 1)
-    assert row["bytes_sent"] == stored["bytes_sent"].iloc[0]
-    assert row["loss"] == pytest.approx(2.21517, abs=1e-3)
 
 
 @pytest.mark.slow
