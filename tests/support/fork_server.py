@@ -120,7 +120,15 @@ def become_worker(request, streams):
     runpy.run_path(sys.argv[0], run_name="__main__")
 
 
+def end_at_once():
+    """Skip the interpreter's shutdown, which takes a second to free the imported libraries."""
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(0)
+
+
 def main():
+    atexit.register(end_at_once)  # It is registered first, and therefore runs last.
     connection = accept(socket.socket(fileno=int(sys.argv[1])))
     _, streams, *_ = socket.recv_fds(connection, 1, 3)
     with connection.makefile() as lines:
