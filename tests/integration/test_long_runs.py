@@ -60,12 +60,12 @@ def growth(step, count):
 @pytest.mark.parametrize("method", ["dfrost", "ssdfl"])
 def test_memory_is_flat_over_many_rounds(method, tmp_path):
     run = start(config(method, rounds=200, eval_every=5), str(tmp_path))
-    assert growth(run.advance, 17) < 10  # Each call trains five rounds.
+    assert growth(run.advance, 20) < 10  # Each call trains five rounds.
 
 
 def test_memory_is_flat_over_many_runs_in_one_process():
     seeds = iter(range(100))
-    assert growth(lambda: finish(start(config("dfrost", seed=next(seeds)))), 7) < 10
+    assert growth(lambda: finish(start(config("dfrost", seed=next(seeds)))), 10) < 10
 
 
 def test_packed_and_unpacked_runs_survive_a_kill(tmp_path, without_ray, monkeypatch):
