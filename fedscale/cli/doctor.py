@@ -42,8 +42,8 @@ def _describe_compiler() -> str:
     if not lacking:
         return "found, with Python's headers"
     return (
-        f"missing: {lacking}. Runs need neither, except with compile=true, but other PyTorch "
-        f"programs on a GPU may; {gpu_software.install_build_tools()}"
+        f"missing: {lacking}. Runs need neither, but other PyTorch programs on a GPU may; "
+        f"{gpu_software.install_build_tools()}"
     )
 
 

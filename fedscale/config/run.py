@@ -193,8 +193,7 @@ class RunConfig(PortableModel):
     shares them if there are more workers than GPUs.
     """
     compile: bool = False
-    """Run the training step on a GPU through `torch.compile`. Results change only by rounding. On a
-    CPU, or if the model cannot be compiled, the run continues without it and warns."""
+    """Has no effect, because a GPU replays the passes of every fast path as CUDA graphs."""
     fast_paths: bool = True
     """Use faster, equivalent code for the models that are known to allow it. `false` trains every
     model as a plain `nn.Module` with autograd and `torch.optim`, to check a result."""

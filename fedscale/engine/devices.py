@@ -7,6 +7,7 @@ to the worker's share of the GPU's memory.
 from __future__ import annotations
 
 import ctypes
+import gc
 import platform
 import sys
 
@@ -126,7 +127,8 @@ def configure_memory(device: str) -> None:
 
 def release_cache(device: str) -> None:
     """Release cached GPU memory for other workers on the same card."""
-    if device.startswith("cuda"):
+    if device.startswith("cuda") and torch.cuda.memory_reserved(device):
+        gc.collect()  # An earlier model and its CUDA graphs refer to each other.
         torch.cuda.empty_cache()
 
 

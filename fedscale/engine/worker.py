@@ -62,7 +62,6 @@ from fedscale.engine.rows import StageReport
 from fedscale.engine.warm_start.inherited_weights import describe_source, with_inherited_weights
 from fedscale.engine.warm_start.leakage import LeakCheck, trained_samples
 from fedscale.local.clients import MOMENTS
-from fedscale.local.compiler import configure_compiler
 from fedscale.local.epochs import tiny_batch_warnings
 from fedscale.local.prefetching import Prefetcher
 from fedscale.models import memory, passes
@@ -101,7 +100,7 @@ class ClientWorker:
         """Create a worker on `device` with `threads` CPU threads.
 
         A worker that only checks or loads a saved model passes `threads=0`. It then leaves the
-        thread count and the memory settings of its process alone, and does not compile the model.
+        thread count and the memory settings of its process alone.
         """
         self._trains = bool(threads)
         if self._trains:
@@ -194,9 +193,6 @@ class ClientWorker:
                 prefetcher=self.prefetcher,
             )
         lengths = client_stats.get(EPOCH_LENGTH, partition.sizes)
-        if self._trains:
-            compiler_warnings = configure_compiler(self.learner, run, int(lengths.max(initial=0)))
-            self.context.warnings.update(compiler_warnings)
         if run.trains:
             is_pooled = "pooled data" in run.regime.offers
             sizes = lengths.sum(keepdims=True) if is_pooled else lengths

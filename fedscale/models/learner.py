@@ -153,13 +153,6 @@ class Learner:
         """
         raise NotImplementedError
 
-    def _compile(self, batch_size: int) -> str:
-        """Use `torch.compile` for training batches of this size, or stop using it for size 0.
-
-        Return why the model is not compiled, or "" on success.
-        """
-        return "this backbone has its own kernels" if batch_size else ""
-
     def outputs(self, payload: Payload, inputs: Tensor, training: bool = False) -> Outputs:
         """Return each client's differentiable logits and features for its own samples.
 

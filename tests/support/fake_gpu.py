@@ -5,7 +5,10 @@ wrong device, operators without a CUDA kernel, and antialiased resizing by a lar
 driver reports a compute mode. It counts operators, synchronizations and copied bytes, and records
 which operators would use TF32.
 
-It says nothing about speed, memory use, cuDNN or rounding, and covers only one thread.
+A CUDA graph records its operators and their tensors, and repeats them without any Python code. As on
+a real GPU, its capture fails if it needs the host.
+
+It says nothing about speed, memory use, streams, cuDNN or rounding, and covers only one thread.
 
 A tensor is on the GPU if its storage is marked, so views share their device. `PlacementMode` sees
 the Python calls and checks their devices. `KernelMode` sees the ATen operators beneath them,
@@ -15,9 +18,9 @@ including those of backward passes, and marks their results.
 import math
 import sys
 from collections import Counter
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
@@ -27,9 +30,10 @@ import torch
 import torch.utils.checkpoint
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
-from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._python_dispatch import TorchDispatchMode, _get_current_dispatch_mode
 
 CPU, GPU = torch.device("cpu"), torch.device("cuda:0")
+STREAM = SimpleNamespace(wait_stream=lambda stream: None)
 CROSS_DEVICE = {
     *("copy_", "__set__", "_has_compatible_shallow_copy_type"),
     *("view_as", "expand_as", "reshape_as", "is_same_size", "tensor_split"),
@@ -67,19 +71,30 @@ class Usage:
     """The launches in `operators` that PyTorch's flags would have computed in TF32."""
     bytes_to_gpu: int = 0
     bytes_to_host: int = 0
+    captures: int = 0
+    replays: int = 0
+    """The launches of CUDA graphs, whose kernels count in `operators` too."""
+    recording: list | None = None
+    """The calls of the graph that is being captured."""
 
     @property
     def waits(self):
         """The number of times that the host has waited for the GPU."""
         return self.wait_sites.total()
 
+    def require_no_capture(self):
+        if self.recording is not None:
+            raise RuntimeError("operation not permitted when stream is capturing")
+
     def wait(self):
+        self.require_no_capture()
         frame = sys._getframe()
         while frame.f_back and not frame.f_globals.get("__name__", "").startswith("fedscale."):
             frame = frame.f_back
         self.wait_sites[f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}"] += 1
 
     def transfer(self, size, target, blocking=True):
+        self.require_no_capture()
         self.bytes_to_gpu += size * (target == GPU)
         self.bytes_to_host += size * (target == CPU)
         if blocking:
@@ -197,6 +212,8 @@ class KernelMode(TorchDispatchMode):
     def __torch_dispatch__(self, func, types, args=(), kwargs=None):
         with torch._C.DisableTorchFunction():
             result = func(*args, **(kwargs or {}))
+            if self.usage.recording is not None and not func.is_view:
+                self.usage.recording.append((func, args, kwargs or {}, result))
             inputs = [] if self.transferring else _tensors((args, kwargs))
             if GPU in map(device_of, inputs):
                 self.launch(func, args, inputs)
@@ -220,6 +237,30 @@ class KernelMode(TorchDispatchMode):
         masked = any(index.dtype == torch.bool for index in indices)
         if name in SYNCHRONIZING or masked or operator is torch.ops.aten.repeat_interleave.Tensor:
             self.usage.wait()
+
+
+class FakeGraph:
+    """A CUDA graph. Its capture also runs the operators, which that of a real one does not."""
+
+    def __init__(self, usage):
+        self.usage, self.calls = usage, []
+
+    def capture_begin(self, pool, capture_error_mode):
+        self.usage.recording = self.calls
+
+    def capture_end(self):
+        self.usage.recording = None
+        self.usage.captures += 1
+
+    @torch.no_grad()
+    def replay(self):
+        self.usage.replays += 1
+        with torch._C.DisableTorchFunction():
+            for operator, args, kwargs, recorded in self.calls:
+                results = _tensors(operator(*args, **kwargs))
+                for old, new in zip(_tensors(recorded), results, strict=True):
+                    if old.data_ptr() != new.data_ptr():
+                        old.data.copy_(new)
 
 
 class PlacementMode(TorchFunctionMode):
@@ -403,6 +444,17 @@ def simulated_gpu(memory=2**36, exclusive=False):
             get_device_name=lambda device=None: "simulated",
             is_bf16_supported=lambda *args, **kwargs: True,
             is_current_stream_capturing=lambda: False,
+            CUDAGraph=partial(FakeGraph, kernels.usage),
+            graph_pool_handle=object,
+            current_stream=lambda device=None: STREAM,
+            stream=nullcontext,
+            get_sync_debug_mode=int,
+            set_sync_debug_mode=lambda mode: None,
+        ),
+        mock.patch.multiple(
+            "fedscale.models.fast.cuda_graphs",
+            _streams=lambda device: [STREAM] * 2,
+            may_observe_operators=lambda: _get_current_dispatch_mode() is not kernels,
         ),
         kernels,
         PlacementMode(kernels),

@@ -139,21 +139,29 @@ class VmapPasses:
         buffers = learner.buffers(payload, index)  # copies, by their paths in the module
         x, y = gather_padded(batch.inputs, batch.labels, group)  # Both are (clients, batch, …).
         self.network.set_mode(training=True, batch=group[0].size)
-        logits = run_clients(
-            self.network,
-            params,
-            buffers,
-            learner.ready(x),
-            _seeded_dropout(learner._dropout_seeds(payload, group)),
-            one_by_one=self.one_by_one,
-            kernels=self._kernels(len(group)),
-        ).logits
+        seeds = learner._dropout_seeds(payload, group)
+        logits = self._training_logits(params, buffers, learner.ready(x), seeds)
         # The forward pass has updated the copies in `buffers`, which are now written back.
         for name, path in self.network._buffer_paths.items():
             if name in payload:
                 payload[name][index] = buffers[path].to(payload[name].dtype)
         batch_sizes = [batch.counts[client] for client in clients]
         return index, params, learner._pass_losses(logits, y, group, batch_sizes, loss)
+
+    def _training_logits(
+        self, params: Payload, buffers: dict[str, Tensor], x: Tensor, seeds: Sequence[int]
+    ) -> Tensor:
+        """Run each client on its batch of `x`, with its seed for dropout; update `buffers`."""
+        outputs = run_clients(
+            self.network,
+            params,
+            buffers,
+            x,
+            _seeded_dropout(seeds),
+            one_by_one=self.one_by_one,
+            kernels=self._kernels(len(x)),
+        )
+        return outputs.logits
 
     def _kernels(self, num_clients: int) -> TorchFunctionMode | None:
         """Return the faster CPU operators for a call of `run_clients`, if the model has any."""

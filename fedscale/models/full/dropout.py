@@ -146,8 +146,7 @@ class ClientDropout(TorchFunctionMode):
         keep_probability = max(1 - p, _MIN_KEEP_PROBABILITY)
         if not plain_training:
             return x * (noise >= p) / keep_probability
-        # Plain training involves neither vmap nor `torch.compile`, so it can compute the same
-        # result with in-place operations, which save two copies.
+        # Without vmap, in-place operations give the same result, and save two copies.
         mask = noise.ge_(p).to(x.dtype)
         return (x * mask).div_(keep_probability)
 
@@ -158,7 +157,6 @@ class ClientDropout(TorchFunctionMode):
         per micro-batch if plain training divides the batch.
         """
         self.shapes.append(shape)
-        call_number = len(self.shapes)
 
         # Under vmap, `shape` is that of one client's noise. Without vmap, it covers all clients,
         # each of which has an equal share of dimension 0.
@@ -180,19 +178,45 @@ class ClientDropout(TorchFunctionMode):
         else:
             pieces = [(seed, client_shape) for seed in self.keys]
 
-        noise = []
-        for piece_seed, piece_shape in pieces:
-            call_seed = (piece_seed + call_number * _SEED_STRIDE) % 2**63
-            rng = torch.Generator(device).manual_seed(call_seed)
-            noise.append(torch.rand(piece_shape, generator=rng, device=device))
-
+        noise = self._draw(pieces, device)
         if self.place is None:  # Without vmap, the pieces follow each other along dimension 0.
             return torch.cat(noise) if len(noise) > 1 else noise[0]
-        # Under vmap, each client selects its own piece. `index_select` needs a 1-D index and keeps
-        # dimension 0, so `[0]` removes that dimension afterwards.
-        all_pieces = torch.stack(noise)  # (clients, *shape)
-        own_piece = all_pieces.index_select(0, self.place.view(1))  # (1, *shape)
-        return own_piece[0]
+        return _own_row(torch.stack(noise), self.place)
+
+    def draw_for_all(self, shape: tuple[int, ...], device: torch.device) -> Tensor:
+        """Draw the numbers of the next dropout call in advance, with one row for each client."""
+        self.shapes.append(shape)
+        return torch.stack(self._draw([(seed, shape) for seed in self.keys], device))
+
+    def _draw(
+        self, pieces: Sequence[tuple[int, tuple[int, ...]]], device: torch.device
+    ) -> list[Tensor]:
+        """Draw the latest call's numbers for each pair of a seed and a shape."""
+        offset = len(self.shapes) * _SEED_STRIDE
+        rng = torch.Generator(device)
+        noise = []
+        for seed, shape in pieces:
+            rng.manual_seed((seed + offset) % 2**63)
+            noise.append(torch.rand(shape, generator=rng, device=device))
+        return noise
+
+
+class DrawnDropout(ClientDropout):
+    """Dropout with numbers from `draw_for_all`, of which the client at `place` takes its row."""
+
+    place: Tensor
+
+    def __init__(self, noise: Sequence[Tensor], place: Tensor) -> None:
+        super().__init__(keys=(), place=place)
+        self._remaining_noise = iter(noise)
+
+    def _noise(self, shape: tuple[int, ...], device: torch.device) -> Tensor:
+        return _own_row(next(self._remaining_noise), self.place)
+
+
+def _own_row(noise: Tensor, place: Tensor) -> Tensor:
+    """Return `noise[place]`, without reading `place` on the host."""
+    return noise.index_select(0, place.view(1))[0]
 
 
 def _is_checkpointed() -> bool:

@@ -659,7 +659,6 @@ class Network:
         buffers: Mapping[str, Tensor],
         x: Tensor,
         kernels: AbstractContextManager[Any] | None = None,
-        wrapper: nn.Module | None = None,
     ) -> Outputs:
         """Run the model with one client's weights; return logits and the output layer's inputs.
 
@@ -669,12 +668,10 @@ class Network:
                 place. It also has any LoRA residuals by their prefix, as in "lora.fc1.weight".
             x: a batch of samples, or their features if the frozen layers' outputs are cached.
             kernels: a context that replaces operators while the model runs.
-            wrapper: a module to call instead of the model, such as a compiled one. It must hold the
-                model in its attribute `model`.
 
         Returns:
             The logits and the features that entered the head. If the model has no head, or runs
-            with `kernels` or `wrapper`, the logits take the place of the features.
+            with `kernels`, the logits take the place of the features.
         """
         if self._caches_features:  # `x` holds features, so only the head runs.
             with kernels or nullcontext():
@@ -707,21 +704,17 @@ class Network:
         replacements |= {
             path: value for path, value in buffers.items() if path not in lora_prefixes
         }
-        module = self.module
-        if wrapper is not None:  # Seen from the wrapper, every path starts with `model`.
-            module = wrapper
-            replacements = {f"model.{path}": value for path, value in replacements.items()}
 
         # 4. Run the module with these tensors. `features` receives the input of the head.
         with (
-            self._record_features(wanted=wrapper is None and kernels is None) as features,
+            self._record_features(wanted=kernels is None) as features,
             torch.autocast(x.device.type, torch.bfloat16, enabled=self._uses_bfloat16),
             attach_adapters(adapters),
             self.controlled_randomness(x.device, training=self._is_training),
         ):
             args, kwargs = arguments_for(self.module, self.inputs(x))
             with kernels or nullcontext():
-                returned = functional_call(module, replacements, args, kwargs, tie_weights=False)
+                returned = functional_call(self.module, replacements, args, kwargs, tie_weights=False)
         logits = self.logits(returned, len(x))
         return Outputs(logits, features[-1] if features else logits)
 

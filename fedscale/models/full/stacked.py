@@ -6,7 +6,7 @@ that has only known layers and operations takes one of the fast paths instead:
 - In `VmapPasses`, several clients share a forward pass under `torch.func.vmap`. On a CPU,
   `GroupedKernels` replaces the convolutions with faster ones.
 - `DirectPasses` trains without vmap, which is faster on a CPU for all but the smallest models.
-- `CompiledPasses` takes the place of either one with `compile=true`.
+- `GraphedPasses` replays the training passes on a GPU as CUDA graphs.
 
 If only the output layer (the head) is trained, a fast path may also use feature caching: the frozen
 layers run once per sample, and their outputs are then the inputs of training.
@@ -34,8 +34,8 @@ from fedscale.core.payload import BUFFERS, DRAWS, Outputs, Payload
 from fedscale.models import passes
 from fedscale.models.base import plain_path_reason
 from fedscale.models.fast import choice, operators
-from fedscale.models.fast.compiled import CompiledPasses
 from fedscale.models.fast.direct import DirectPasses, runs_faster_alone
+from fedscale.models.fast.graphed import GraphedPasses
 from fedscale.models.fast.perceptron import PerceptronPasses
 from fedscale.models.fast.vmap import VmapPasses
 from fedscale.models.full.closed_form import check_closed_form
@@ -363,7 +363,7 @@ class Stacked(Learner):
         """Return the fast path that suits the device and the inspected model."""
         network = self.network
         if self.device.type != "cpu":
-            return VmapPasses(self)
+            return GraphedPasses(self)
         if direct := DirectPasses.choose(self, findings):
             # `of` returns None unless the model is a plain multilayer perceptron.
             may_be_perceptron = direct.together and not network._uses_bfloat16
@@ -448,7 +448,7 @@ class Stacked(Learner):
     def _operators_for_all_layers(
         self, batch_size: int, *, in_hook: bool = False
     ) -> operators.Replacements:
-        if not self._may_replace_kernels or isinstance(self._path, CompiledPasses):
+        if not self._may_replace_kernels:
             return operators.NONE
         key = batch_size, in_hook
         if key not in self._chosen_operators:
@@ -565,25 +565,6 @@ class Stacked(Learner):
         interface `Learner`, and has no effect here.
         """
         return self._path.gradients(payload, inputs, labels, counts, chunk)
-
-    def _compile(self, batch_size: int) -> str:
-        """Use `torch.compile` for training batches of this size, or stop using it for size 0.
-
-        A worker calls this before training. Return why the model cannot be compiled, or "".
-        """
-        if isinstance(self._path, CompiledPasses):
-            self._path = self._path.uncompiled
-        if not batch_size:
-            return ""
-        if isinstance(self._path, NetworkPath):
-            return f"it needs the plain path: {self.plain_reason}"
-        if not self.uncut_batches:
-            batch_size = min(batch_size, self._path.samples_per_pass())
-        compiled = CompiledPasses(self._path, batch_size)
-        obstacle = compiled.obstacle()
-        if not obstacle:
-            self._path = compiled
-        return obstacle
 
     def _dropout_seeds(self, payload: Payload, group: Sequence[BatchSlice]) -> list[int]:
         """Return the seed of each batch's dropout masks, or [] if the model draws none."""

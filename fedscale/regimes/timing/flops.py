@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -197,10 +197,9 @@ def flops_per_sample(
     previous_threads = passes.use_threads(1)
     try:
         if run.trains:
-            with torch.compiler.set_stance("force_eager") if run.compile else nullcontext():
-                gradient_flops = count_flops(
-                    lambda: learner.gradients(model, inputs(), labels, [num_samples])
-                )
+            gradient_flops = count_flops(
+                lambda: learner.gradients(model, inputs(), labels, [num_samples])
+            )
         if run.head.from_statistics:  # The classifier is fitted to the features in closed form.
             # `features` is a generator over the batches of one client, here the client at index 0.
             feature_flops = count_flops(lambda: list(learner.features(model, inputs(), 0)))

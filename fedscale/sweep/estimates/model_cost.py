@@ -234,7 +234,6 @@ def _without_downloads(run: RunConfig) -> RunConfig:
         "warm_start": None,
         "precision": "float32",
         "fast_paths": False,
-        "compile": False,
     }
     return run.model_copy(update=changes)
 
