@@ -714,7 +714,9 @@ class Network:
         ):
             args, kwargs = arguments_for(self.module, self.inputs(x))
             with kernels or nullcontext():
-                returned = functional_call(self.module, replacements, args, kwargs, tie_weights=False)
+                returned = functional_call(
+                    self.module, replacements, args, kwargs, tie_weights=False
+                )
         logits = self.logits(returned, len(x))
         return Outputs(logits, features[-1] if features else logits)
 
@@ -858,6 +860,16 @@ class Network:
         for norm, trainable in norms.items():
             # `norm.training` is false here if the model's own `train` method keeps it in eval mode.
             norm.train(update_stats and trainable and norm.training)
+
+    @contextmanager
+    def in_float32(self) -> Iterator[None]:
+        """Suspend bfloat16, whose rounding errors would fail a test of the model."""
+        uses_bfloat16 = self._uses_bfloat16
+        self._uses_bfloat16 = False
+        try:
+            yield
+        finally:
+            self._uses_bfloat16 = uses_bfloat16
 
     @contextmanager
     def controlled_randomness(self, device: torch.device, training: bool = False) -> Iterator[None]:

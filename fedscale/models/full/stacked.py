@@ -399,14 +399,11 @@ class Stacked(Learner):
 
     def _check_closed_form(self) -> None:
         """Raise a ValueError unless a closed-form head determines the model's prediction."""
-        uses_bfloat16 = self.network._uses_bfloat16
-        self.network._uses_bfloat16 = False  # Its rounding errors would fail the test.
         try:
-            check_closed_form(self.network, self._input_transform.ready(self.examples))
+            with self.network.in_float32():
+                check_closed_form(self.network, self._input_transform.ready(self.examples))
         except UnsupportedModelError as error:
             raise ValueError(f"{self._backbone.as_setting}: {error}") from None
-        finally:
-            self.network._uses_bfloat16 = uses_bfloat16
 
     @property
     def _is_stateless(self) -> bool:

@@ -105,7 +105,8 @@ class ModelProbe:
         # An attribute that changes between batches (hidden state) would by itself make the
         # predictions unstable.
         if plain_path and not has_hidden_state:
-            self._warn_of_unstable_predictions()
+            with self.network.in_float32():  # On a GPU, the rounding depends on the batch size.
+                self._warn_of_unstable_predictions()
 
     def _warn_of_lightning_hooks(self) -> None:
         """Warn about the methods that Lightning's trainer would call, but fedscale does not."""

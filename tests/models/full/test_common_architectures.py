@@ -315,6 +315,23 @@ WARNED = {
 }
 
 
+class RoundingByBatchSize(nn.Module):
+    """In bfloat16, its outputs depend slightly on the batch size, as on a GPU."""
+
+    def __init__(self):
+        super().__init__()
+        self.net = small()
+
+    def forward(self, x):
+        logits = self.net(x)
+        is_rounded = logits.dtype == torch.bfloat16 and len(x) % 2
+        return logits * 1.01 if is_rounded else logits
+
+
+def test_rounding_in_bfloat16_is_no_dependence_on_the_batch():
+    assert not run(RoundingByBatchSize, precision="bfloat16").summary["warnings"]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", WARNED)
 def test_common_mistakes_give_a_warning(name):
