@@ -5,8 +5,8 @@ wrong device, operators without a CUDA kernel, and antialiased resizing by a lar
 driver reports a compute mode. It counts operators, synchronizations and copied bytes, and records
 which operators would use TF32.
 
-A CUDA graph records its operators and their tensors, and repeats them without any Python code. As on
-a real GPU, its capture fails if it needs the host.
+A CUDA graph records its operators and their tensors, and repeats them without any Python code.
+As on a real GPU, its capture fails if it needs the host.
 
 It says nothing about speed, memory use, streams, cuDNN or rounding, and covers only one thread.
 

@@ -24,7 +24,7 @@ from fedscale.models.group_loss import GroupLoss
 from fedscale.models.learner import Batch
 
 MIN_ACTIVATIONS_IN_STREAMS = 2**18
-"""From this many activations per batch, a client's own convolutions beat vmap's grouped ones."""
+"""From this many activations per batch, each client convolves alone. Small models gain nothing."""
 MAX_CLIENTS_IN_STREAMS = 32
 """Such a pass needs a graph for each number of clients, whose capture takes time for each."""
 

@@ -1,4 +1,4 @@
-"""CUDA graphs change no result. Each test runs on the simulated GPU, and on a real one if present."""
+"""CUDA graphs change no result. The tests use the simulated GPU, and a real one if present."""
 
 import logging
 from contextlib import nullcontext
@@ -126,7 +126,10 @@ def take_steps(function, sizes, in_streams=True):
     results = []
     for size in sizes:
         w = torch.rand(size, 3, device="cuda").requires_grad_()
-        inputs = {"x": torch.rand(size, 3, device="cuda"), "calls": torch.zeros(size, device="cuda")}
+        inputs = {
+            "x": torch.rand(size, 3, device="cuda"),
+            "calls": torch.zeros(size, device="cuda"),
+        }
         outputs = cache({"w": w}, inputs, modified=["calls"], in_streams=in_streams)
         (grad,) = torch.autograd.grad(2 * outputs.sum(), w)
         results.append((w, inputs, outputs, grad))
