@@ -192,8 +192,8 @@ class ClientWorker:
                 client_stats=client_stats,
                 prefetcher=self.prefetcher,
             )
-        lengths = client_stats.get(EPOCH_LENGTH, partition.sizes)
         if run.trains:
+            lengths = client_stats.get(EPOCH_LENGTH, partition.sizes)
             is_pooled = "pooled data" in run.regime.offers
             sizes = lengths.sum(keepdims=True) if is_pooled else lengths
             self.context.warnings.update(tiny_batch_warnings(run.local, sizes, self.learner))

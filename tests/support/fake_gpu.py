@@ -71,9 +71,6 @@ class Usage:
     """The launches in `operators` that PyTorch's flags would have computed in TF32."""
     bytes_to_gpu: int = 0
     bytes_to_host: int = 0
-    captures: int = 0
-    replays: int = 0
-    """The launches of CUDA graphs, whose kernels count in `operators` too."""
     recording: list | None = None
     """The calls of the graph that is being captured."""
 
@@ -250,11 +247,9 @@ class FakeGraph:
 
     def capture_end(self):
         self.usage.recording = None
-        self.usage.captures += 1
 
     @torch.no_grad()
     def replay(self):
-        self.usage.replays += 1
         with torch._C.DisableTorchFunction():
             for operator, args, kwargs, recorded in self.calls:
                 results = _tensors(operator(*args, **kwargs))
