@@ -111,6 +111,31 @@ def tensor_hooks(tensor: Tensor) -> tuple[dict[int, Any], dict[int, Any]]:
     )
 
 
+# Tensors under vmap. The public way to a custom rule, `autograd.Function.vmap`, takes about as long
+# as a small convolution.
+
+_vmap_level = _find("torch._C._functorch:current_level")
+_unwrap = _find("torch._C._functorch:_unwrap_batched")
+_wrap = _find("torch._C._functorch:_add_batch_dim")
+
+
+def can_unwrap_vmap() -> bool:
+    """Return whether `unwrap_vmap` and `wrap_vmap` work."""
+    return all((_vmap_level, _unwrap, _wrap))
+
+
+def unwrap_vmap(tensor: Tensor) -> tuple[Tensor, int | None]:
+    """Return all slices for which `tensor` stands under vmap, and their axis, if it has one."""
+    unwrapped: tuple[Tensor, int | None] = _unwrap(tensor, _vmap_level())
+    return unwrapped
+
+
+def wrap_vmap(slices: Tensor, axis: int) -> Tensor:
+    """Return the tensor that stands for the slices along `axis` under the innermost vmap."""
+    wrapped: Tensor = _wrap(slices, axis, _vmap_level())
+    return wrapped
+
+
 # The layers of a model
 
 BATCH_NORM: Any = _find("torch.nn.modules.batchnorm:_BatchNorm") or (

@@ -48,6 +48,12 @@ def depthwise(shape, num_classes):
     return nn.Sequential(*images, convolution, nn.Flatten(), nn.Linear(16, num_classes))
 
 
+def convolutional(shape, num_classes):
+    images = nn.Linear(shape[0], 16), nn.Unflatten(1, (1, 4, 4))
+    features = nn.Conv2d(1, 4, 3), nn.MaxPool2d(2), nn.Flatten()
+    return nn.Sequential(*images, *features, nn.Linear(4, num_classes))
+
+
 def spectral(shape, num_classes):
     return nn.Sequential(nn.utils.parametrizations.spectral_norm(nn.Linear(shape[0], num_classes)))
 
@@ -112,6 +118,7 @@ RUNS = {
     "normalized": lambda: small(backbone=normalized, **{"local.batch_size": 1000}),
     "hooked": lambda: small(backbone=hooked),
     "depthwise": lambda: small(backbone=depthwise),
+    "grouped": lambda: small(backbone=convolutional),
     "compiled": lambda: small(backbone=compiled),
     "momentum": lambda: small(algorithm=Plain(), **MOMENTUM),
     "clipped": lambda: small(algorithm=Plain(), optimizer="adam", **CLIPPED),
@@ -129,6 +136,8 @@ RUNS = {
 # Each name stands with a run that uses it.
 REPLACEABLE = {
     "_BatchNorm": "normalized",
+    "_C": "grouped",
+    "_add_batch_dim": "grouped",
     "_base": "private",
     "_compiled_call_impl": "compiled",
     "_conv_forward": "depthwise",
@@ -137,6 +146,7 @@ REPLACEABLE = {
     "_foreach_copy_": "gossip",
     "_foreach_mul_": "momentum",
     "_forward_hooks": "hooked",
+    "_functorch": "grouped",
     "_backward_pre_hooks": "fedrep",
     "_get_current_dispatch_mode": "depthwise",
     "_global_backward_hooks": "perceptron",
@@ -159,6 +169,8 @@ REPLACEABLE = {
     "_should_skip_dynamo": "simulated",
     "_softmax_backward_data": "prompts",
     "_state_dict_hooks": "gossip",
+    "_unwrap_batched": "grouped",
+    "current_level": "grouped",
 }
 INDISPENSABLE = {
     "TorchDispatchMode": "simulated",
@@ -235,6 +247,7 @@ def test_the_installed_pytorch_needs_no_fallback():
     assert not torch_internals.may_customize_state_dict(layer)
     assert not torch_internals.may_be_view(layer.weight)
     assert torch_internals.can_wrap_backward()
+    assert torch_internals.can_unwrap_vmap()
 
 
 def foreign_names(tree):

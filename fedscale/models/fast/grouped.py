@@ -18,6 +18,7 @@ import torch.nn.functional as F
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
+from fedscale.core.torch_internals import unwrap_vmap, wrap_vmap
 from fedscale.models.fast import onednn
 from fedscale.models.fast.layouts import to_layout
 
@@ -33,14 +34,18 @@ class GroupedKernels(TorchFunctionMode):
         return replacement(*args, **(kwargs or {}))
 
 
-def _client_axis(tensor: Tensor, source: int | None, destination: int, clients: int) -> Tensor:
-    """Move a tensor's client axis from `source` to `destination`.
-
-    If `source` is None, all clients share the tensor, which is expanded along a new client axis.
-    """
-    if source is None:
+def _client_axis(tensor: Tensor, destination: int, clients: int) -> Tensor:
+    """Return the tensors of all clients, along the axis `destination`."""
+    tensor, source = unwrap_vmap(tensor)
+    if source is None:  # All clients share the tensor.
         return tensor.expand(clients, *tensor.shape).movedim(0, destination)
     return tensor.movedim(source, destination)
+
+
+def _count_clients(*tensors: Tensor | None) -> int:
+    """Return the size of vmap's axis, or 0 if all clients share these tensors."""
+    unwrapped = (unwrap_vmap(tensor) for tensor in tensors if tensor is not None)
+    return next((values.shape[axis] for values, axis in unwrapped if axis is not None), 0)
 
 
 def _side_by_side(images: Tensor) -> Tensor:
@@ -53,69 +58,6 @@ def _side_by_side(images: Tensor) -> Tensor:
     return pixels.view(batch, height, width, -1).permute(0, 3, 1, 2)
 
 
-class _VmapRule(torch.autograd.Function):
-    """An operator with its own rule for vmap. Autograd differentiates the operations of that rule.
-
-    `forward` runs only if all clients share all arguments, which then need no gradient.
-    Otherwise `vmap` runs. It gets each argument's client axis in `in_dims` (None if the clients
-    share it), and returns the result with its client axis.
-    """
-
-    @staticmethod
-    def setup_context(ctx: object, inputs: object, output: object) -> None:
-        """Save nothing."""
-
-
-class _Convolution(_VmapRule):
-    @staticmethod
-    def forward(
-        x: Tensor, weight: Tensor, bias: Tensor | None, options: dict[str, Any], groups: int
-    ) -> Tensor:
-        return F.conv2d(x, weight, bias, groups=groups, **options)
-
-    @staticmethod
-    def vmap(info: Any, in_dims: Sequence[int | None], *args: Any) -> tuple[Tensor, int]:
-        x, weight, bias, options, groups = args
-        x_axis, weight_axis, bias_axis = in_dims[:3]
-        clients = info.batch_size  # vmap's batch is the clients, not the samples.
-
-        # The weights (clients, C_out, C_in / groups, kH, kW) become one bank of clients · C_out
-        # filters, and the biases become one vector of that length.
-        weight = _client_axis(weight, weight_axis, destination=0, clients=clients).flatten(0, 1)
-        if bias is not None:
-            bias = _client_axis(bias, bias_axis, destination=0, clients=clients).flatten()
-
-        clients_share_images = x_axis is None
-        if clients_share_images and groups == 1:
-            # Every filter reads the same channels, so one copy of the images is enough.
-            images = _side_by_side(x[:, None])
-            total_groups = 1
-        else:
-            images = _side_by_side(_client_axis(x, x_axis, destination=1, clients=clients))
-            total_groups = groups * clients
-        # oneDNN's channels-last kernel is faulty for some strided 1 × 1 convolutions.
-        if onednn.needs_channels_first(weight, options["stride"]):
-            images = to_layout(images, torch.contiguous_format)
-        outputs = F.conv2d(images, weight, bias, groups=total_groups, **options)
-        outputs = outputs.to(x.dtype)  # Under vmap, BatchNorm rejects the bfloat16 of autocast.
-        # The result is (batch, clients, C_out, H, W), so its client axis is 1.
-        return outputs.unflatten(1, (clients, -1)), 1
-
-
-class _MaxPooling(_VmapRule):
-    @staticmethod
-    def forward(x: Tensor, pool: Callable[[Tensor], Tensor]) -> Tensor:
-        return pool(x)
-
-    @staticmethod
-    def vmap(info: Any, in_dims: Sequence[int | None], *args: Any) -> tuple[Tensor, int]:
-        x, pool = args
-        # Pooling treats each channel separately, so the clients need no groups.
-        pooled = pool(_side_by_side(x.movedim(in_dims[0], 1)))
-        # The result is (batch, clients, C, H, W), so its client axis is 1.
-        return pooled.unflatten(1, (info.batch_size, -1)), 1
-
-
 def _conv2d(
     input: Tensor,
     weight: Tensor,
@@ -125,17 +67,41 @@ def _conv2d(
     dilation: int | Sequence[int] = 1,
     groups: int = 1,
 ) -> Tensor:
-    options = {"stride": stride, "padding": padding, "dilation": dilation}
-    return _Convolution.apply(input, weight, bias, options, groups)  # type: ignore[no-untyped-call, unused-ignore]
+    options: dict[str, Any] = {"stride": stride, "padding": padding, "dilation": dilation}
+    clients = _count_clients(weight, input, bias)
+    if not clients:
+        return F.conv2d(input, weight, bias, groups=groups, **options)
+
+    # The weights (clients, C_out, C_in / groups, kH, kW) become one bank of clients · C_out
+    # filters, and the biases become one vector of that length.
+    weight = _client_axis(weight, destination=0, clients=clients).flatten(0, 1)
+    if bias is not None:
+        bias = _client_axis(bias, destination=0, clients=clients).flatten()
+
+    clients_share_images = not _count_clients(input)
+    if clients_share_images and groups == 1:
+        # Every filter reads the same channels, so one copy of the images is enough.
+        images = _side_by_side(input[:, None])
+        total_groups = 1
+    else:
+        images = _side_by_side(_client_axis(input, destination=1, clients=clients))
+        total_groups = groups * clients
+    # oneDNN's channels-last kernel is faulty for some strided 1 × 1 convolutions.
+    if onednn.needs_channels_first(weight, stride):
+        images = to_layout(images, torch.contiguous_format)
+    outputs = F.conv2d(images, weight, bias, groups=total_groups, **options)
+    outputs = outputs.to(input.dtype)  # Under vmap, BatchNorm rejects the bfloat16 of autocast.
+    return wrap_vmap(outputs.unflatten(1, (clients, -1)), axis=1)
 
 
 def _max_pool2d(input: Tensor, *args: Any, **kwargs: Any) -> Tensor:
-    def pool(images: Tensor) -> Tensor:
-        return F.max_pool2d(images, *args, **kwargs)
-
-    if input.ndim != 4:  # `_MaxPooling` needs a batch of images, (batch, C, H, W).
-        return pool(input)
-    return _MaxPooling.apply(input, pool)  # type: ignore[no-untyped-call, unused-ignore]
+    clients = _count_clients(input)
+    if not clients or input.ndim != 4:  # The rule needs a batch of images, (batch, C, H, W).
+        return F.max_pool2d(input, *args, **kwargs)
+    # Pooling treats each channel separately, so the clients need no groups.
+    images = _side_by_side(_client_axis(input, destination=1, clients=clients))
+    pooled = F.max_pool2d(images, *args, **kwargs)
+    return wrap_vmap(pooled.unflatten(1, (clients, -1)), axis=1)
 
 
 def _group_norm(input: Tensor, *args: Any, **kwargs: Any) -> Tensor:

@@ -21,6 +21,7 @@ from torch.func import vmap
 from torch.overrides import TorchFunctionMode
 
 from fedscale.core.payload import DRAWS, Outputs, Payload
+from fedscale.core.torch_internals import can_unwrap_vmap
 from fedscale.models import passes
 from fedscale.models.client_axis import count_clients, stack_outputs, zero_gradients
 from fedscale.models.fast.grouped import GroupedKernels
@@ -166,7 +167,7 @@ class VmapPasses:
     def _kernels(self, num_clients: int) -> TorchFunctionMode | None:
         """Return the faster CPU operators for a call of `run_clients`, if the model has any."""
         if self._grouped and num_clients > 1:
-            return GroupedKernels()
+            return GroupedKernels() if can_unwrap_vmap() else None
         # `run_clients` uses no vmap for a single client, or if the clients run one after the other.
         # `Kernels` has the faster operators for such a pass. It can also compute the gradients of
         # given `weights`, but gets none here, so that any gradients are left to autograd.
