@@ -212,7 +212,7 @@ def tiny_offline_scale(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("cache", "without_ray", "tiny_offline_scale")
+@pytest.mark.usefixtures("cache", "without_ray", "tiny_offline_scale", "small_transformers")
 @pytest.mark.parametrize("page", [page for page, blocks in CODE.items() if blocks])
 def test_documented_python_runs(page, reader, monkeypatch, tmp_path):
     """Run a page's blocks in order as one script."""

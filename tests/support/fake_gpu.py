@@ -18,7 +18,7 @@ including those of backward passes, and marks their results.
 import math
 import sys
 from collections import Counter
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import cache, partial
 from pathlib import Path
@@ -29,10 +29,14 @@ import numpy as np
 import torch
 import torch.utils.checkpoint
 from torch import Tensor
+from torch._C import DisableTorchFunction
+from torch._C._functorch import get_unwrapped, is_functorch_wrapped_tensor
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode, _get_current_dispatch_mode
+from torch.utils._pytree import tree_map_only
 
 CPU, GPU = torch.device("cpu"), torch.device("cuda:0")
+CONTAINERS = list, tuple, dict
 STREAM = SimpleNamespace(wait_stream=lambda stream: None)
 CROSS_DEVICE = {
     *("copy_", "__set__", "_has_compatible_shallow_copy_type"),
@@ -102,17 +106,20 @@ def _tensors(value):
     """Return the tensors in nested lists, tuples and dicts; `tree_leaves` is much slower."""
     if isinstance(value, Tensor):
         return [value]
-    if isinstance(value, dict):
-        value = value.values()
-    elif not isinstance(value, list | tuple):
-        return []
-    return [tensor for each in value for tensor in _tensors(each)]
+    found = []
+    if isinstance(value, CONTAINERS):
+        for each in value.values() if isinstance(value, dict) else value:
+            if isinstance(each, Tensor):
+                found.append(each)
+            elif isinstance(each, CONTAINERS) and each:
+                found += _tensors(each)
+    return found
 
 
 def _storage(tensor):
-    while torch._C._functorch.is_functorch_wrapped_tensor(tensor):  # Inside vmap or grad.
-        tensor = torch._C._functorch.get_unwrapped(tensor)
-    with torch._C.DisableTorchFunction():
+    while is_functorch_wrapped_tensor(tensor):  # Inside vmap or grad.
+        tensor = get_unwrapped(tensor)
+    with DisableTorchFunction():
         return tensor.untyped_storage()
 
 
@@ -127,8 +134,10 @@ def device_of(tensor):
 def assign_device(result, device):
     """Mark all tensors in `result` as being on `device`, and return `result`."""
     for tensor in _tensors(result):
-        with suppress(RuntimeError, NotImplementedError):
+        try:  # noqa: SIM105, because `suppress` takes longer than the assignment
             _storage(tensor).place = device
+        except RuntimeError, NotImplementedError:
+            pass
     return result
 
 
@@ -157,6 +166,11 @@ def _runs_on_cuda(operator):
     name = operator.name()
     has_kernel = torch._C._dispatch_has_computed_kernel_for_dispatch_key(name, "CUDA")
     return has_kernel or name.removeprefix("aten::").startswith(CPU_ALTERNATIVES)
+
+
+@cache
+def _returns_an_argument(operator):
+    return any(value.alias_info for value in operator._schema.returns)
 
 
 def _check_antialiasing(images, size, radius):
@@ -207,14 +221,18 @@ class KernelMode(TorchDispatchMode):
             self.transferring = before
 
     def __torch_dispatch__(self, func, types, args=(), kwargs=None):
-        with torch._C.DisableTorchFunction():
+        with DisableTorchFunction():
             result = func(*args, **(kwargs or {}))
-            if self.usage.recording is not None and not func.is_view:
-                self.usage.recording.append((func, args, kwargs or {}, result))
+            if func.is_view:  # It has the storage of its input, and so the device.
+                return result
+            if self.usage.recording is not None and torch.Tag.inplace_view not in func.tags:
+                # Like a kernel's arguments, the aliases keep their shapes, and have no gradients.
+                call = tree_map_only(Tensor, torch.ops.aten.detach, (args, kwargs or {}, result))
+                self.usage.recording.append((func, *call))
             inputs = [] if self.transferring else _tensors((args, kwargs))
             if GPU in map(device_of, inputs):
                 self.launch(func, args, inputs)
-                if not any(value.alias_info for value in func._schema.returns):
+                if not _returns_an_argument(func):
                     assign_device(result, GPU)
             return result
 
@@ -228,7 +246,7 @@ class KernelMode(TorchDispatchMode):
             _check_antialiasing(*args[:2], ANTIALIASING_RADII[name])
         if _uses_tf32(name, inputs[0]):
             self.usage.tf32_operators[name] += 1
-        if not operator.is_view and name not in NO_KERNEL_LAUNCH:
+        if name not in NO_KERNEL_LAUNCH:
             self.usage.operators[name] += 1
         indices = _tensors(args[1:2]) if name.startswith("index") else []
         masked = any(index.dtype == torch.bool for index in indices)
@@ -248,9 +266,9 @@ class FakeGraph:
     def capture_end(self):
         self.usage.recording = None
 
-    @torch.no_grad()
+    @torch.enable_grad()  # Otherwise, oneDNN's LSTM keeps nothing for its backward pass.
     def replay(self):
-        with torch._C.DisableTorchFunction():
+        with DisableTorchFunction(), torch._C._AutoDispatchBelowAutograd():
             for operator, args, kwargs, recorded in self.calls:
                 results = _tensors(operator(*args, **kwargs))
                 for old, new in zip(_tensors(recorded), results, strict=True):
