@@ -29,6 +29,8 @@ from fedscale.tasks.base import as_targets
 
 BLOCK_BYTES = 2**19
 """A loader preprocesses several small batches at once, as a block of up to about this size."""
+GPU_BLOCK_BYTES = 2**25
+"""The size for samples that are on a GPU already, where a large block takes no longer."""
 FIRST_BLOCK_BYTES = 2**13
 """The size of the first block, which is small because a loop may stop after its first batch."""
 
@@ -74,6 +76,7 @@ class Samples(Dataset[tuple[Any, Tensor]]):
         first_block_samples: int = 0,
         *,
         sampling: Sampling | None = None,
+        block_bytes: int = BLOCK_BYTES,
     ) -> None:
         """Wrap a function that loads batches.
 
@@ -87,6 +90,7 @@ class Samples(Dataset[tuple[Any, Tensor]]):
                 of batches. A client passes as many as fit into `FIRST_BLOCK_BYTES`, or 0 for a
                 single batch.
             sampling: how a shuffling `Loader` draws the rows. Without it, it permutes them.
+            block_bytes: the limit on the later blocks of a `Loader`.
         """
         self.size = size
         self.load = load
@@ -94,6 +98,7 @@ class Samples(Dataset[tuple[Any, Tensor]]):
         self.on_read = on_read
         self.first_block_samples = first_block_samples
         self.sampling = sampling
+        self.block_bytes = block_bytes
         self.load_batch: Callable[[np.ndarray], tuple[Any, Tensor]] | None = None
         """Replaces `load` in a `Loader`, and must get exactly one mini-batch."""
 
@@ -341,10 +346,10 @@ class Loader(DataLoader[tuple[Any, Tensor]]):
             start += len(y)
 
             # The next block is up to eight times as large, but its inputs must fit into
-            # `BLOCK_BYTES`. For example, if 4 batches have taken 128 KiB, then 16 batches fit into
+            # `block_bytes`. For example, if 4 batches have taken 128 KiB, then 16 batches fit into
             # 512 KiB, so the next block has min(8 · 4, 16) = 16 batches.
             loaded_bytes = max(1, sum(tensor.nbytes for tensor in leaves))
-            fitting_batches = BLOCK_BYTES * block_batches // loaded_bytes
+            fitting_batches = self.dataset.block_bytes * block_batches // loaded_bytes
             block_batches = max(1, min(8 * block_batches, fitting_batches))
 
 

@@ -47,7 +47,9 @@ from fedscale.algorithms.runtime.effort import (
 from fedscale.algorithms.runtime.environment import Environment
 from fedscale.algorithms.runtime.fixed_layers import split_off_fixed_layers
 from fedscale.algorithms.runtime.loader import (
+    BLOCK_BYTES,
     FIRST_BLOCK_BYTES,
+    GPU_BLOCK_BYTES,
     Loader,
     PrefetchingLoad,
     Samples,
@@ -920,11 +922,13 @@ class Client(Party):
 
         # A loader is faster if it loads a block of several batches at once. Its first block is
         # small, because the hook may stop after one batch. The size 0 stands for a single batch.
+        first_block_samples = 0
+        block_bytes = BLOCK_BYTES
         if isinstance(inputs, Tensor) and not is_augmented and len(inputs) > 0:
             # This is `FIRST_BLOCK_BYTES` divided by a sample's size, `inputs.nbytes / len(inputs)`.
             first_block_samples = FIRST_BLOCK_BYTES * len(inputs) // max(1, inputs.nbytes)
-        else:
-            first_block_samples = 0
+            if inputs.is_cuda:
+                block_bytes = GPU_BLOCK_BYTES
         return Samples(
             len(rows),
             load,
@@ -932,6 +936,7 @@ class Client(Party):
             on_read=self._activity.count_samples,
             first_block_samples=first_block_samples,
             sampling=self._sampling if augment else None,
+            block_bytes=block_bytes,
         )
 
     @cached_property
