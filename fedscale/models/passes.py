@@ -300,6 +300,11 @@ def gather_padded(
     be unsafe: a model may turn an all-zero sample into NaN, and NaN · 0 is NaN.
     """
     padded_size = max(batch_slice.size for batch_slice in group)
+    samples = slice(group[0].start, group[-1].stop)
+    are_adjacent = all(first.stop == second.start for first, second in pairwise(group))
+    if are_adjacent and samples.stop - samples.start == len(group) * padded_size:
+        shape = len(group), padded_size
+        return inputs[samples].unflatten(0, shape), labels[samples].unflatten(0, shape)
     # For example, the slices 0:3 and 3:5 give rows = [[0, 1, 2], [3, 4, 5]], last = [[2], [4]] and
     # index = [0, 1, 2, 3, 4, 4]. The second slice is padded by repeating its last sample, 4.
     rows = np.array([batch_slice.start for batch_slice in group])[:, None] + np.arange(padded_size)
