@@ -9,13 +9,16 @@ transforms draw from the global generators.
 from __future__ import annotations
 
 import gc
+import mmap
 import multiprocessing
 import signal
 import time
 import warnings
 from collections.abc import Iterable, Iterator
+from copy import copy
 from functools import partial
 from itertools import chain, islice, tee
+from multiprocessing.context import BaseContext
 from multiprocessing.process import BaseProcess
 from typing import NamedTuple
 
@@ -69,6 +72,26 @@ class _Tasks:
 
     def __iter__(self) -> Iterator[Request]:
         return iter(self.requests)
+
+
+class _Flag:
+    """An event without a lock, which a process that is killed could never release."""
+
+    def __init__(self) -> None:
+        self._memory = mmap.mmap(-1, 1)  # Forked processes share it.
+
+    def set(self) -> None:
+        self._memory[0] = 1
+
+    def is_set(self) -> bool:
+        return bool(self._memory[0])
+
+
+def _fork_context() -> BaseContext:
+    """Return a context whose processes can be killed without blocking the loader's shutdown."""
+    context = copy(multiprocessing.get_context("fork"))
+    vars(context)["Event"] = _Flag
+    return context
 
 
 class Prefetcher:
@@ -178,7 +201,7 @@ class Prefetcher:
                     num_workers=self._num_processes,
                     collate_fn=lambda result: result,  # Tensors would need shared memory.
                     worker_init_fn=partial(_prepare_process, inherited_files.open_files()),
-                    multiprocessing_context="fork",
+                    multiprocessing_context=_fork_context(),
                     generator=torch.Generator(),  # It would otherwise draw from the global one.
                     persistent_workers=True,
                 )

@@ -204,6 +204,22 @@ def test_a_dataset_that_differs_in_a_loader_process_is_read_in_this_process(own_
     assert_same_with_two_cpus(configure(WorkerAware(), rounds=1), own_reads)
 
 
+@pytest.mark.timeout(60)
+@pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
+def test_a_process_may_end_while_it_asks_whether_to_stop(own_reads, monkeypatch):
+    calls = []
+
+    def is_set(event):
+        calls.append(os.getpid())
+        with event._cond:
+            if get_worker_info() is not None and calls.count(os.getpid()) > 1:
+                signal.pause()  # The process is ended while it holds the lock.
+        return False
+
+    monkeypatch.setattr("multiprocessing.synchronize.Event.is_set", is_set)
+    assert_same_with_two_cpus(configure(WorkerAware(), rounds=1), own_reads)
+
+
 class WithSigtermAction(WorkerAware):
     """Acts like a process that has not yet installed PyTorch's handler of SIGTERM."""
 
