@@ -21,6 +21,7 @@ from fedscale.models.fast.vmap import VmapPasses, run_clients
 from fedscale.models.full.dropout import ClientDropout, DrawnDropout
 from fedscale.models.full.network import Network
 from fedscale.models.group_loss import GroupLoss
+from fedscale.models.inspection.variables import OutsideVariables
 from fedscale.models.learner import Batch
 
 MIN_ACTIVATIONS_IN_STREAMS = 2**18
@@ -36,8 +37,9 @@ _NOISE = "noise."
 class GraphedPasses(VmapPasses):
     """Runs the clients of a pass under vmap or, if their convolutions are large, side by side."""
 
-    def __init__(self, learner: Any) -> None:
+    def __init__(self, learner: Any, variables: OutsideVariables) -> None:
         super().__init__(learner)
+        self._variables = variables
         self.description = "CUDA graphs"
         self._convolves = bool(self.network.convolutions) and not self.network._caches_features
         self._graphs = GraphCache(partial(_logits, self.network), learner.device)
@@ -50,6 +52,9 @@ class GraphedPasses(VmapPasses):
     def _gradients(
         self, payload: Payload, batch: Batch, chunk: int, loss: GroupLoss | None
     ) -> tuple[Payload, Tensor]:
+        if self._variables.have_changed():  # The graphs hold their earlier values.
+            self._graphs.clear()
+            self._noise_shapes.clear()
         batch_size = max(batch.counts)
         if self._in_streams(batch_size):
             chunk = min(chunk, MAX_CLIENTS_IN_STREAMS * batch_size)

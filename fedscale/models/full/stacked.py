@@ -363,7 +363,7 @@ class Stacked(Learner):
         """Return the fast path that suits the device and the inspected model."""
         network = self.network
         if self.device.type != "cpu":
-            return GraphedPasses(self)
+            return GraphedPasses(self, findings.variables)
         if direct := DirectPasses.choose(self, findings):
             # `of` returns None unless the model is a plain multilayer perceptron.
             may_be_perceptron = direct.together and not network._uses_bfloat16

@@ -11,7 +11,7 @@ A `Tracer` then interprets those methods on stand-ins for tensors, and allows on
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -30,6 +30,7 @@ from fedscale.models.calling import arguments_for, select_prediction
 from fedscale.models.full.network import Network
 from fedscale.models.inspection.stand_ins import TensorStandIn, tensor_stand_ins, with_real_tensors
 from fedscale.models.inspection.tracer import CONSTANT_TYPES, Tracer, UnknownModelError
+from fedscale.models.inspection.variables import OutsideVariables
 from fedscale.models.state import own_buffers, own_parameters
 
 _OVERRIDABLE_METHODS = {"forward", "extra_repr", "__init__", "__repr__"}
@@ -45,12 +46,14 @@ class Findings:
         only_linear: whether all trained parameters are used by their `nn.Linear` layers only.
         modifies_input: whether an in-place operation may change the batch.
         ends_with_head: whether the prediction is the result of the output layer's only call.
+        variables: what the model's training code reads outside the model.
     """
 
     dropout: bool = False
     only_linear: bool = True
     modifies_input: bool = False
     ends_with_head: bool = False
+    variables: OutsideVariables = field(default_factory=OutsideVariables)
 
 
 def inspect_model(network: Network, module: nn.Module, inputs: Any) -> Findings:
@@ -83,6 +86,7 @@ def inspect_model(network: Network, module: nn.Module, inputs: Any) -> Findings:
         only_linear=evaluation.trains_only_linear and training.trains_only_linear,
         modifies_input=evaluation.modifies_input or training.modifies_input,
         ends_with_head=_ends_with_head(training, head, prediction),
+        variables=training.variables,
     )
 
 

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 
 from fedscale.core.torch_internals import tree_leaves, tree_map_only
 from fedscale.models.inspection import operations as known
+from fedscale.models.inspection.variables import OutsideVariables
 from fedscale.models.state import own_buffers, own_parameters
 
 _CONTAINERS = nn.Sequential, nn.ModuleList, nn.ModuleDict, nn.ParameterList, nn.ParameterDict
@@ -32,6 +33,7 @@ class _Tracer(Protocol):
     trained: dict[int, str]
     """The paths of the trained parameters, by their IDs."""
     batch_size: BatchSizeStandIn
+    variables: OutsideVariables
 
     def unknown(self, what: str) -> Exception:
         """Return the error that says that the model uses `what`, which is not supported."""
@@ -100,6 +102,8 @@ class LayerStandIn(StandIn):
         if isinstance(getattr(type(module), name, None), property):
             raise tracer.unknown(f"the property {name}")
         value = getattr(module, name)
+        if hasattr(type(module), name):
+            tracer.variables.add(partial(getattr, type(module), name))
         if isinstance(value, Tensor) and name in own_parameters(module) | own_buffers(module):
             # A trained parameter is its own only source. A buffer or frozen weight has none.
             is_trained = id(value) in tracer.trained

@@ -33,6 +33,7 @@ from fedscale.models.inspection.stand_ins import (
     tensor_stand_ins,
     with_real_tensors,
 )
+from fedscale.models.inspection.variables import OutsideVariables
 from fedscale.models.state import contents
 
 CONSTANT_TYPES = type(None), type(...), bool, int, float, str, slice, range
@@ -72,6 +73,7 @@ class Tracer:
         applies_dropout: whether the model has applied dropout.
         trains_only_linear: whether only `nn.Linear` layers have used trained parameters.
         modifies_input: whether an in-place operation may have changed the batch.
+        variables: what the code reads outside the model, which may change between passes.
     """
 
     def __init__(self, root: nn.Module, trained: dict[int, str], training: bool) -> None:
@@ -86,6 +88,8 @@ class Tracer:
         self.applies_dropout = False
         self.trains_only_linear = True
         self.modifies_input = False
+        self.variables = OutsideVariables()
+        self._interpreted: set[FunctionType] = set()
         self._results: list[TensorStandIn] = []
         self._overwritten_ids: set[int] = set()  # the results that were changed through a view
 
@@ -319,12 +323,22 @@ class Tracer:
         # A nested function `make.<locals>.block` is called `block` in messages.
         self.function_name = function.__qualname__.rpartition("<locals>.")[2]
         self._check_code(code, enclosing_names=set(code.co_freevars))
+        self._watch_variables(function)
         free_variables = _free_variables(function)
         builtins = self._traced_builtins(args, free_variables)
         traced = self._with_stand_ins(function, free_variables, builtins)
         result = traced(*args, **kwargs)
         self.function_name = caller
         return result
+
+    def _watch_variables(self, function: FunctionType) -> None:
+        if function in self._interpreted:
+            return
+        self._interpreted.add(function)
+        for name in function.__globals__.keys() & referenced_names(function.__code__):
+            self.variables.add(partial(function.__globals__.get, name))
+        for cell in filter(contents, function.__closure__ or ()):
+            self.variables.add(partial(getattr, cell, "cell_contents"))
 
     def _check_code(self, code: CodeType, enclosing_names: set[str]) -> None:
         """Reject code that keeps state, or that could catch the errors of the stand-ins.

@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 import fedscale as fs
+from fedscale.engine.problems import load_problem
 from fedscale.models import memory
 from fedscale.models.fast import cuda_graphs, graphed
 from tests.support.fake_gpu import simulated_gpu
@@ -113,6 +114,43 @@ def test_replays_equal_ordinary_calls_and_agree_with_the_plain_path(
     plain = fs.run(config.replace({"fast_paths": False}))
     for name, value in plain.payload.items():
         np.testing.assert_allclose(run.payload[name], value, atol=2e-5, err_msg=name)
+
+
+SCALE = 1.0
+SHIFTS = [0.0]
+
+
+class Annealed(nn.Module):
+    temperature = 1.0
+
+    def __init__(self):
+        super().__init__()
+        self.fc = nn.Linear(192, 10)
+
+    def forward(self, x):
+        return self.fc(SCALE * x.flatten(1) + SHIFTS[0]) / self.temperature
+
+
+@pytest.mark.parametrize("variable", ["global", "item", "class attribute"])
+def test_a_replay_follows_a_variable_that_changes(gpu, variable, launches, monkeypatch):
+    config = configure(backbone=Annealed)
+    learner = config.backbone.learner(config, load_problem(config), "float32", "cuda")
+    payload = learner.initial([0], init="shared")
+    batch = learner.examples, learner.labels.long(), [len(learner.labels)]
+    launches.clear()
+    before = [learner.gradients(payload, *batch)[1].item() for _ in range(5)]
+    assert len(launches) == 3
+    if variable == "global":
+        monkeypatch.setitem(globals(), "SCALE", 2.0)
+    elif variable == "item":
+        monkeypatch.setitem(globals(), "SHIFTS", [0.0])
+        learner.gradients(payload, *batch)
+        SHIFTS[0] = 1.0
+    else:
+        monkeypatch.setattr(Annealed, "temperature", 2.0)
+    after = learner.gradients(payload, *batch)[1].item()
+    expected = learner._network_path.gradients(payload, *batch, None)[1].item()
+    assert after == pytest.approx(expected, rel=1e-5) and after != pytest.approx(before[-1])
 
 
 def product(params, inputs):
