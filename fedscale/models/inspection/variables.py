@@ -21,7 +21,7 @@ class OutsideVariables:
 
     def have_changed(self) -> bool:
         """Return whether any variable holds another object than in the previous call."""
-        values = []
+        values: list[object] = []
         for read in self._readers:
             value = read()
             values += value[:MAX_LIST_ITEMS] if type(value) is list else [value]
