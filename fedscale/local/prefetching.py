@@ -75,7 +75,7 @@ class _Tasks:
 
 
 class _Flag:
-    """An event without a lock, which a process that is killed could never release."""
+    """An event that needs no lock. A process that is killed would never release one."""
 
     def __init__(self) -> None:
         self._memory = mmap.mmap(-1, 1)  # Forked processes share it.

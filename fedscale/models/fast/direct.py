@@ -320,8 +320,8 @@ class DirectPasses(VmapPasses):
             for path, default in self.default_buffers.items()
         }
 
-        x, y = pass_batch(inputs, labels, group)  # (clients · batch, …) and (clients, batch, …)
-        x = learner.ready(x)  # Resize and normalize images.
+        x, y = passes.gather_padded(inputs, labels, group)  # (clients, batch, …)
+        x = learner.ready(x.flatten(0, 1))  # Resize and normalize images.
         dropout_seeds = learner._dropout_seeds(payload, group)
         # With a batch of one sample, `set_mode` makes BatchNorm use its running statistics.
         network.set_mode(training=True, batch=y.shape[1])
@@ -373,16 +373,6 @@ def runs_faster_alone(network: Network) -> bool:
 
 def _count_tuned_weights(network: Network) -> int:
     return sum(weight.numel() for weight in network._tuned_weights.values())
-
-
-def pass_batch(inputs: Tensor, labels: Tensor, group: list[BatchSlice]) -> tuple[Tensor, Tensor]:
-    """Return a pass's inputs (clients · batch, …) and labels (clients, batch, …)."""
-    needs_padding = any(batch_slice.size != group[0].size for batch_slice in group)
-    if needs_padding:
-        x, y = passes.gather_padded(inputs, labels, group)
-        return x.flatten(0, 1), y
-    samples = slice(group[0].start, group[-1].stop)
-    return inputs[samples], labels[samples].unflatten(0, (len(group), -1))
 
 
 def _backward(forward_pass: _Pass) -> tuple[_Pass, Sequence[Tensor | None]]:

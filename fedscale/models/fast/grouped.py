@@ -42,7 +42,7 @@ def _client_axis(tensor: Tensor, destination: int, clients: int) -> Tensor:
     return tensor.movedim(source, destination)
 
 
-def _count_clients(*tensors: Tensor | None) -> int:
+def _vmap_size(*tensors: Tensor | None) -> int:
     """Return the size of vmap's axis, or 0 if all clients share these tensors."""
     unwrapped = (unwrap_vmap(tensor) for tensor in tensors if tensor is not None)
     return next((values.shape[axis] for values, axis in unwrapped if axis is not None), 0)
@@ -68,7 +68,7 @@ def _conv2d(
     groups: int = 1,
 ) -> Tensor:
     options: dict[str, Any] = {"stride": stride, "padding": padding, "dilation": dilation}
-    clients = _count_clients(weight, input, bias)
+    clients = _vmap_size(weight, input, bias)
     if not clients:
         return F.conv2d(input, weight, bias, groups=groups, **options)
 
@@ -78,7 +78,7 @@ def _conv2d(
     if bias is not None:
         bias = _client_axis(bias, destination=0, clients=clients).flatten()
 
-    clients_share_images = not _count_clients(input)
+    clients_share_images = not _vmap_size(input)
     if clients_share_images and groups == 1:
         # Every filter reads the same channels, so one copy of the images is enough.
         images = _side_by_side(input[:, None])
@@ -95,7 +95,7 @@ def _conv2d(
 
 
 def _max_pool2d(input: Tensor, *args: Any, **kwargs: Any) -> Tensor:
-    clients = _count_clients(input)
+    clients = _vmap_size(input)
     if not clients or input.ndim != 4:  # The rule needs a batch of images, (batch, C, H, W).
         return F.max_pool2d(input, *args, **kwargs)
     # Pooling treats each channel separately, so the clients need no groups.

@@ -20,10 +20,10 @@ from torch import Tensor, nn
 
 from fedscale.core.payload import Payload
 from fedscale.core.torch_internals import log_softmax_backward
-from fedscale.models.fast.direct import DirectPasses, pass_batch
+from fedscale.models.fast.direct import DirectPasses
 from fedscale.models.full.network import Network
 from fedscale.models.group_loss import GroupLoss
-from fedscale.models.passes import BatchSlice
+from fedscale.models.passes import BatchSlice, gather_padded
 from fedscale.tasks.base import NO_LABEL
 from fedscale.tasks.classification import Classification
 
@@ -148,10 +148,8 @@ class PerceptronPasses(DirectPasses):
             if len(group) < num_rows:
                 params = payload.at(clients)
                 destinations = {name: totals[name][clients] for name in scales}
-            # `pass_batch` pads the group's mini-batches to one size, which gives the inputs `x` as
-            # (clients · batch, …) and the labels `y` as (clients, batch, …).
-            x, y = pass_batch(inputs, labels, group)
-            x = self._features(x)
+            x, y = gather_padded(inputs, labels, group)  # (clients, batch, …)
+            x = self._features(x.flatten(0, 1))
             activations = self._activations(params, x.reshape(len(group), -1, x.shape[-1]))
             shares, grad = self._differentiate_loss(
                 activations[-1], y, group, counts[clients], loss

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
-MAX_LIST_ITEMS = 100
-"""Only this many items of a list are compared."""
+from torch import Tensor
+
+from fedscale.core.torch_internals import version_of
 
 
 class OutsideVariables:
@@ -13,17 +14,34 @@ class OutsideVariables:
 
     def __init__(self) -> None:
         self._readers: list[Callable[[], object]] = []
-        self._values: list[object] = []
+        self._values: list[object] = []  # These stay alive, so that their IDs stay unique.
+        self._fingerprints: list[tuple[int, int]] = []
 
     def add(self, read: Callable[[], object]) -> None:
         """Watch the variable whose current value `read` returns."""
         self._readers.append(read)
 
     def have_changed(self) -> bool:
-        """Return whether any variable holds another object than in the previous call."""
-        values: list[object] = []
-        for read in self._readers:
-            value = read()
-            values += value[:MAX_LIST_ITEMS] if type(value) is list else [value]
-        previous, self._values = self._values, values
-        return [*map(id, values)] != [*map(id, previous)]
+        """Return whether a variable or one of its items has changed since the previous call."""
+        values = [item for read in self._readers for item in _items(read())]
+        fingerprints = [(id(value), _version(value)) for value in values]
+        has_changed = fingerprints != self._fingerprints
+        self._values = values
+        self._fingerprints = fingerprints
+        return has_changed
+
+
+def _items(value: object) -> Iterator[object]:
+    """Yield the items of nested lists and tuples, the only containers that a model may read."""
+    if not isinstance(value, list | tuple):
+        yield value
+        return
+    for item in value:
+        yield from _items(item)
+
+
+def _version(value: object) -> int:
+    """Count a tensor's changes in place. A graph holds the value of a scalar on the CPU."""
+    if isinstance(value, Tensor) and not value.is_inference():
+        return version_of(value)
+    return 0

@@ -117,7 +117,8 @@ def test_replays_equal_ordinary_calls_and_agree_with_the_plain_path(
 
 
 SCALE = 1.0
-SHIFTS = [0.0]
+SHIFTS = [[0.0] * 200]
+OFFSET = torch.tensor(0.0)
 
 
 class Annealed(nn.Module):
@@ -128,10 +129,10 @@ class Annealed(nn.Module):
         self.fc = nn.Linear(192, 10)
 
     def forward(self, x):
-        return self.fc(SCALE * x.flatten(1) + SHIFTS[0]) / self.temperature
+        return self.fc(SCALE * x.flatten(1) + SHIFTS[0][-1] + OFFSET) / self.temperature
 
 
-@pytest.mark.parametrize("variable", ["global", "item", "class attribute"])
+@pytest.mark.parametrize("variable", ["global", "item", "tensor", "class attribute"])
 def test_a_replay_follows_a_variable_that_changes(gpu, variable, launches, monkeypatch):
     config = configure(backbone=Annealed)
     learner = config.backbone.learner(config, load_problem(config), "float32", "cuda")
@@ -143,9 +144,13 @@ def test_a_replay_follows_a_variable_that_changes(gpu, variable, launches, monke
     if variable == "global":
         monkeypatch.setitem(globals(), "SCALE", 2.0)
     elif variable == "item":
-        monkeypatch.setitem(globals(), "SHIFTS", [0.0])
+        monkeypatch.setitem(globals(), "SHIFTS", [[0.0] * 200])
         learner.gradients(payload, *batch)
-        SHIFTS[0] = 1.0
+        SHIFTS[0][-1] = 1.0
+    elif variable == "tensor":
+        monkeypatch.setitem(globals(), "OFFSET", torch.tensor(0.0))
+        learner.gradients(payload, *batch)
+        OFFSET.fill_(1.0)
     else:
         monkeypatch.setattr(Annealed, "temperature", 2.0)
     after = learner.gradients(payload, *batch)[1].item()
