@@ -135,6 +135,11 @@ class RunContext:
         """The IDs of this worker's clients."""
         return np.arange(self.clients.start, self.clients.stop)
 
+    @property
+    def is_alone(self) -> bool:
+        """Whether this is the run's only worker."""
+        return len(self.clients) == self.run.data.clients
+
     @cached_property
     def memory_scale(self) -> float:
         """This worker's GPU memory relative to that of a reference GPU, and 1 on a CPU."""

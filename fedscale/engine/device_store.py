@@ -8,14 +8,14 @@ computed, so the budget has no effect on results.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 from torch import Tensor
 
 from fedscale.algorithms.runtime import values
-from fedscale.algorithms.runtime.entries import CLIENT, NODE_OPTIMIZERS, OPTIMIZERS
+from fedscale.algorithms.runtime.entries import CLIENT, NODE_OPTIMIZERS, OPTIMIZERS, SERVER, WEIGHTS
 from fedscale.algorithms.runtime.values import Packed
 from fedscale.engine import blocks
 from fedscale.engine.blocks import Entries
@@ -29,8 +29,13 @@ from fedscale.store.checkpoints.state import (
     split_into_shards,
 )
 
-HELD_ENTRIES = (CLIENT, OPTIMIZERS, NODE_OPTIMIZERS)
-"""The nested values that `hold` accepts. They never become part of a message or a global model."""
+HELD_ENTRIES = (CLIENT, OPTIMIZERS, NODE_OPTIMIZERS, SERVER, WEIGHTS)
+"""The nested values that `hold` accepts. They never become part of a message."""
+
+_MESSAGES = "messages"
+
+type HoldEntry = Callable[[str, Packed], np.ndarray | None]
+"""`DeviceStore.hold` for one client."""
 
 
 class DeviceTable(RowTable):
@@ -77,15 +82,21 @@ class DeviceStore(ClientStore):
         spill: bool = False,
         device: str = "cpu",
         budget: float = 0,
+        is_alone: bool = False,
     ) -> None:
-        """Create a store that keeps up to `budget` bytes on `device`."""
+        """Create a store that keeps up to `budget` bytes on `device`.
+
+        `is_alone` says that no other worker needs the messages and the server's state.
+        """
+        self._is_alone = is_alone
         self._device = device
         self._budget = budget
         self._reserved: dict[object, int] = {}
-        self._shared_tensors: dict[str, Tensor] = {}
+        self._shared_tensors: Entries = {}  # A reference takes the place of a nested value.
         self._outdated_arrays: set[str] = set()  # Their arrays in `_shared` have only a shape.
         self._held: dict[tuple[str, int], Packed] = {}
-        self._replaced: list[Packed] = []
+        self._server_state: Packed | None = None
+        self._temporary: list[Packed] = []  # the messages, and the values that have been replaced
         super().__init__(clients, shared, spill)
 
     def new_outbox(self) -> DeviceStore:
@@ -115,9 +126,12 @@ class DeviceStore(ClientStore):
         return super().shared_arrays(names)
 
     def _download(self, names: set[str]) -> None:
-        if names:
-            self._shared |= blocks.arrays({name: self._shared_tensors[name] for name in names})
-            self._outdated_arrays -= names
+        if not names:
+            return
+        self._shared |= blocks.arrays({name: self._shared_tensors[name] for name in names})
+        if SERVER in names:
+            (self._shared[SERVER],) = values.without_references(self._shared[SERVER])
+        self._outdated_arrays -= names
 
     def share(self, block: Mapping[str, Any]) -> None:
         """Set the tensors or arrays in `block` for all clients."""
@@ -138,8 +152,25 @@ class DeviceStore(ClientStore):
             super().set_defaults({name: array})
         self._shared_tensors |= kept
         self._outdated_arrays.update(kept)
+        if SERVER in arrays:
+            self._keep_server_state(arrays[SERVER])
+
+    def _keep_server_state(self, row: np.ndarray) -> None:
+        """If the shared row of the server's state is a reference, keep its value or encode it."""
+        value = values.referenced_value(row)
+        if value is None:
+            return
+        if not self._reserve(("shared", SERVER), value.size_bytes):
+            (self._shared[SERVER],) = values.without_references(row)
+            return
+        self._server_state = value
+        self._shared_tensors[SERVER] = row
+        self._outdated_arrays.add(SERVER)
 
     def _forget_shared_tensor(self, name: str) -> None:
+        if name == SERVER and self._server_state:
+            self._temporary.append(self._server_state)
+            self._server_state = None
         self._shared_tensors.pop(name, None)
         self._outdated_arrays.discard(name)
         self._reserved.pop(("shared", name), None)
@@ -212,7 +243,7 @@ class DeviceStore(ClientStore):
         self._reserved.pop(("rows", name), None)
         if name in HELD_ENTRIES:
             for key in [key for key in self._held if key[0] == name]:
-                del self._held[key], self._reserved[key]
+                self._release(key)
 
     def stored_rows(
         self, ids: np.ndarray, names: Iterable[str] | None = None, copy: bool = True
@@ -254,19 +285,38 @@ class DeviceStore(ClientStore):
         The caller writes that row as the client's entry `name`, in place of the encoded value.
         """
         key = name, client
-        if key in self._held:  # The current exchange may still read the previous value.
-            self._replaced.append(self._held.pop(key))
-            del self._reserved[key]
-        is_on_gpu = any(map(blocks.is_on_gpu, value.arrays))
-        may_hold = is_on_gpu and name in HELD_ENTRIES and client in self.clients
+        if key in self._held:
+            self._release(key)
+        stays_here = client in self.clients and (self._is_alone or name != SERVER)
+        may_hold = name in HELD_ENTRIES and stays_here and _is_on_gpu(value)
         if not (may_hold and self._reserve(key, value.size_bytes)):
             return None
         self._held[key] = value.copy()
         return values.reference_to(self._held[key])
 
+    def holder(self, client: int) -> HoldEntry:
+        """Return `hold` for the entries of one client."""
+        return lambda name, value: self.hold(name, client, value)
+
+    def _release(self, key: tuple[str, int]) -> None:
+        self._temporary.append(self._held.pop(key))  # The current exchange may still read it.
+        del self._reserved[key]
+
+    def hold_message(self, value: Packed) -> np.ndarray | None:
+        """Do what `hold` does for a message or an update, until the end of the exchange."""
+        if not (self._is_alone and _is_on_gpu(value)):
+            return None
+        earlier_bytes = self._reserved.get(_MESSAGES, 0)
+        if sum(self._reserved.values()) + value.size_bytes > self._budget:
+            return None
+        self._reserved[_MESSAGES] = earlier_bytes + value.size_bytes
+        self._temporary.append(value.copy())
+        return values.reference_to(self._temporary[-1])
+
     def end_exchange(self) -> None:
-        """Free the held values that later ones have replaced."""
-        self._replaced = []
+        """Free the messages, and the held values that later ones have replaced."""
+        self._temporary = []
+        self._reserved.pop(_MESSAGES, None)
 
     @property
     def private_row_bytes(self) -> int:
@@ -284,6 +334,10 @@ class DeviceStore(ClientStore):
         for name in list(self.private):
             self._move_table_to_host(name)
         return had_state
+
+
+def _is_on_gpu(value: Packed) -> bool:
+    return any(map(blocks.is_on_gpu, value.arrays))
 
 
 def _zeros_like(tensor: Tensor) -> np.ndarray:

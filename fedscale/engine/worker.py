@@ -296,7 +296,9 @@ class ClientWorker:
             may_spill = spills(context.run, context.dense)
             budget = devices.state_budget(self.device)
             state, averages = weight_averages.split(shared or {})
-            self.state = DeviceStore(context.clients, state, may_spill, self.device, budget)
+            self.state = DeviceStore(
+                context.clients, state, may_spill, self.device, budget, is_alone=context.is_alone
+            )
             self.averages = DeviceStore(context.clients, averages, may_spill, self.device, budget)
             if self.test_inputs is None:
                 self._preprocess_test_set()
@@ -416,7 +418,9 @@ class ClientWorker:
         had_state = [store.leave_device() for store in (self.state, self.averages, self.outbox)]
         return any(had_state)
 
-    def aggregate(self, step: Step, exchange: Exchange, report: StageReport) -> blocks.Entries:
+    def aggregate(
+        self, step: Step, exchange: Exchange, report: StageReport, *, stores_results: bool = False
+    ) -> blocks.Entries:
         """Aggregate models, and return the receivers' new parameters and state.
 
         Args:
@@ -424,6 +428,7 @@ class ClientWorker:
             exchange: the receivers' own state and the models that they have received. The receivers
                 are a group of gossip clients, or the server.
             report: collects the values that the aggregation adds to the round's results.
+            stores_results: has the same meaning as in `trainer`.
         """
         # The imported function `aggregate` does the work. Its last argument is a function that
         # replaces the run's aggregation rule, or None to use that rule.
@@ -431,7 +436,8 @@ class ClientWorker:
             return aggregate(self.context, step, exchange, report, None)
         # `aggregate_updates` calls the algorithm's own `aggregate` hook if there is one, and
         # otherwise the run's aggregation rule.
-        algorithm_rule = partial(aggregate_updates, self.algorithm, report)
+        store = self.state if stores_results else None
+        algorithm_rule = partial(aggregate_updates, self.algorithm, report, store)
         return aggregate(self.context, step, exchange, report, algorithm_rule)
 
     # Live nodes. This section is a faster alternative to `trainer` and `aggregate` for an

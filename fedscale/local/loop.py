@@ -130,8 +130,8 @@ def take_steps(
             for number, planned in enumerate(planned_batches, 1):
                 count = len(planned.counts)
                 unfinished = unfinished.at(0, count)
-                inputs, labels = load(planned)
-                batch = Batch(inputs.to(device), labels.to(device), planned.counts)
+                inputs, labels = (values.to(device, non_blocking=True) for values in load(planned))
+                batch = Batch(inputs, labels, planned.counts)
                 losses = steps.step(unfinished, batch, number)
                 loss_sums[rows.start : rows.start + count].add_(losses)
     return loss_sums

@@ -17,9 +17,11 @@ tensor, whose leading axis indexes the clients.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from itertools import compress
 from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor, nn
 
 from fedscale.algorithms.runtime import values
@@ -35,7 +37,8 @@ class Codec:
     """Checks and converts the values of one algorithm.
 
     The arguments `hook` and `label` only appear in error messages. They name the hook that has
-    produced a value, and the value itself, such as "message".
+    produced a value, and the value itself, such as "message". With the argument `hold`, a value may
+    stay on the GPU, and its row then only refers to it.
     """
 
     def __init__(self, algorithm: Part, models: Models) -> None:
@@ -55,15 +58,21 @@ class Codec:
             with converting_errors(self._algorithm, hook):
                 raise
 
-    def encode_packed(self, hook: str, packed: values.Packed) -> np.ndarray:
+    def encode_packed(
+        self, hook: str, packed: values.Packed, hold: values.Hold | None = None
+    ) -> np.ndarray:
         """Return a packed value as a row of bytes."""
+        if hold and (reference := hold(packed)) is not None:
+            return reference
         with converting_errors(self._algorithm, hook):
             return values.encode_packed([packed])[0]
 
-    def encode(self, hook: str, value: Any, label: str) -> tuple[np.ndarray, int]:
+    def encode(
+        self, hook: str, value: Any, label: str, hold: values.Hold | None = None
+    ) -> tuple[np.ndarray, int]:
         """Return a value as a row of bytes, and the bytes that sending it costs."""
         packed = self.pack(hook, value, label)
-        return self.encode_packed(hook, packed), packed.size_bytes
+        return self.encode_packed(hook, packed, hold), packed.size_bytes
 
     def decode(self, row: np.ndarray) -> Any:
         """Return a new copy of the value in a row of bytes."""
@@ -79,19 +88,28 @@ class Codec:
             raise hook_error(self._algorithm, hook, text)
         return self.pack(hook, party.state, label, is_state=True)
 
-    def encode_changed_state(self, hook: str, party: Party, entry_name: str) -> Block:
+    def encode_changed_state(
+        self, hook: str, party: Party, entry_name: str, hold: values.Hold | None = None
+    ) -> Block:
         """Return {entry_name: the party's state as a row of bytes}, or {} if it is unchanged."""
         # `party.state` is a cached property, so it appears in `vars` once the hook has used it.
         if "state" not in vars(party):
             return {}
         packed = self.pack_state(hook, party)
+        if hold and (held := values.referenced_value(party._encoded_state)):
+            if packed.equals(held):
+                return {}
+            row = self.encode_packed(hook, packed, hold)
+            return {entry_name: row if party.state else values.EMPTY}
         row = self.encode_packed(hook, packed) if party.state else values.EMPTY
         # The engine pads the rows of all clients with zeros to the same width, so a row of 128
         # bytes may be stored in one of 192. Only its first 128 bytes are then compared. A longer
         # state cannot begin with the same bytes, because every row starts with its length.
         row_before = party._encoded_state.reshape(-1)
-        is_unchanged = np.array_equal(row[0], row_before[: row.size])
-        return {} if is_unchanged else {entry_name: row}
+        if np.array_equal(row[0], row_before[: row.size]):
+            return {}
+        reference = hold(packed) if hold else None
+        return {entry_name: row if reference is None else reference}
 
     # Models
 
@@ -129,11 +147,11 @@ class Codec:
         if "model" not in vars(server):
             return {}
         state_dict = self.server_state_dict(hook, server)
-        on_device = self._models.rows(state_dict, like=self._models.initial)
-        after = {name: tensor.numpy() for name, tensor in to_host(on_device).items()}
-        changed = {
-            name: array for name, array in after.items() if not np.array_equal(array, before[name])
-        }
+        after = self._models.rows(state_dict, like=self._models.initial)
+        old = self._models.tensors(before)
+        differs = torch.stack([(rows[0] != old[name]).any() for name, rows in after.items()])
+        differing = dict(compress(after.items(), differs.tolist()))
+        changed = {name: tensor.numpy() for name, tensor in to_host(differing).items()}
         if not all(np.isfinite(array).all() for array in changed.values()):
             raise not_finite_error(self._algorithm, hook, server.round)
         return changed

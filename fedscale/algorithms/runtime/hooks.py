@@ -43,6 +43,7 @@ from fedscale.algorithms.runtime.opacus_use import opacus_warnings
 from fedscale.algorithms.runtime.parties import Party, Server
 from fedscale.algorithms.runtime.run_length import guarding_run_length
 from fedscale.algorithms.runtime.step_observer import StepObserver
+from fedscale.algorithms.runtime.values import Hold
 from fedscale.core.part import ConfigError, Part, overrides_hook
 from fedscale.core.seeds import component_stream
 from fedscale.models.fast import operators
@@ -222,7 +223,9 @@ class HookCaller:
             raise self.error("select", "the hook chose nobody; return at least one candidate")
         return np.array(sorted(chosen), np.int64)
 
-    def call_broadcast(self, server: Server, client_id: int) -> tuple[np.ndarray, int]:
+    def call_broadcast(
+        self, server: Server, client_id: int, hold: Hold | None = None
+    ) -> tuple[np.ndarray, int]:
         """Return the encoded result of `broadcast` for a client, and its size in bytes."""
         hook_arguments = (client_id,)  # The ID is both a part of the seed and the hook's argument.
         message = self.call("broadcast", server, client_id, *hook_arguments)
@@ -230,7 +233,7 @@ class HookCaller:
         # because the clients keep their models for the later ones.
         if "model" not in message and server.exchange == 1:
             self._require_custom_readers()
-        return self._codec.encode("broadcast", message, "message")
+        return self._codec.encode("broadcast", message, "message", hold)
 
     def _require_custom_readers(self) -> None:
         """Raise a ConfigError if a default hook would read a message that has no "model"."""

@@ -96,7 +96,7 @@ class Models:
         self.initial = initial
         # The factory builds modules, and translates between entries and state dicts. Its `keys`
         # maps each entry name to its state dict key.
-        self.factory: ModuleFactory = learner.modules(self._tensors(copy.deepcopy(initial)))
+        self.factory: ModuleFactory = learner.modules(self.tensors(copy.deepcopy(initial)))
         self.names = list(self.factory.keys)
         with preserve_rng_state(self.device):  # Building a module draws random initial weights.
             self._template = declare_model(self.factory.template())
@@ -120,7 +120,7 @@ class Models:
 
     # The next methods lead from a block to a state dict, and from there to a module for a hook.
 
-    def _tensors(self, block: Mapping[str, Any]) -> dict[str, Tensor]:
+    def tensors(self, block: Mapping[str, Any]) -> dict[str, Tensor]:
         """Return the parameters and buffers in the first row of `block`, on the device."""
         rows = {name: _first_row(block[name]) for name in block if is_model_entry(name)}
         # A copy from the CPU can be asynchronous, because the GPU executes its work in order.
@@ -128,7 +128,7 @@ class Models:
 
     def state_dict(self, block: Mapping[str, Any]) -> dict[str, Tensor]:
         """Return the model in the first row of `block` as a state dict that must not be changed."""
-        return self.factory.to_state(self._tensors(block))
+        return self.factory.to_state(self.tensors(block))
 
     def with_frozen(
         self, state: Mapping[str, Tensor], keys: Iterable[str] | None = None

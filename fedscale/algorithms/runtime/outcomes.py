@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from fedscale.algorithms.runtime.models import Models
 from fedscale.algorithms.runtime.optimizers import parameters_in
 from fedscale.algorithms.runtime.parties import Client
+from fedscale.algorithms.runtime.values import without_references
 from fedscale.core.part import overrides_hook
 from fedscale.core.torch_internals import version_of
 from fedscale.models.transfers import to_host
@@ -367,4 +368,5 @@ def _contains(encoded: np.ndarray, value: Tensor) -> bool:
     Searching for the bytes of the first 16 elements of `value` thus finds it without any decoding.
     """
     first_bytes = value.detach().flatten()[:16].cpu().contiguous().view(torch.uint8)
-    return first_bytes.numpy().tobytes() in encoded.tobytes()
+    (content,) = without_references(encoded.reshape(1, -1))
+    return first_bytes.numpy().tobytes() in content.tobytes()

@@ -95,6 +95,15 @@ class Packed:
                 arrays.append(array.clone(memory_format=torch.contiguous_format))
         return Packed(self.tree, arrays, self.size_bytes)
 
+    def equals(self, other: Packed) -> bool:
+        """Return whether both values would have the same encoding, with one wait for a GPU."""
+        if json.dumps(self.tree) != json.dumps(other.tree):
+            return False
+        pairs = list(zip(self.arrays, other.arrays, strict=True))
+        if any(own.shape != theirs.shape or own.dtype != theirs.dtype for own, theirs in pairs):
+            return False
+        return not sum((_bytes_of(own) != _bytes_of(theirs)).any() for own, theirs in pairs)
+
     def unpack(self, frozen: Mapping[str, Tensor]) -> Any:
         """Return the value in new containers, with tensors that share the memory of `arrays`.
 
@@ -107,6 +116,15 @@ class Packed:
             return array.detach() if kind == "tensor" else array
 
         return _build(self.tree, array_of, frozen)
+
+
+type Hold = Callable[[Packed], np.ndarray | None]
+"""Keeps a copy of a value on the GPU and returns a row that refers to it, or else returns None."""
+
+
+def _bytes_of(array: Tensor | np.ndarray) -> Tensor:
+    tensor = array if isinstance(array, Tensor) else torch.from_numpy(array.copy())
+    return tensor.clone(memory_format=torch.contiguous_format).view(-1).view(torch.uint8)
 
 
 def pack(value: Any, label: str, frozen: Mapping[str, Tensor], is_state: bool = False) -> Packed:
@@ -282,14 +300,15 @@ def reference_to(value: Packed) -> np.ndarray:
     return np.frombuffer(reference, np.uint8)[None].copy()
 
 
-def _referenced_value(row: np.ndarray) -> Packed | None:
+def referenced_value(row: np.ndarray) -> Packed | None:
+    """Return the value to which a row refers, or None if the row holds its value itself."""
     start = row.reshape(-1)[: len(_REFERENCE) + _TOKEN_BYTES].tobytes()
     return _referenced[start] if start.startswith(_REFERENCE) else None
 
 
 def without_references(rows: np.ndarray) -> list[np.ndarray]:
     """Return each of the rows as a (1, n) array that holds its value, and not a reference."""
-    referenced = [_referenced_value(row) for row in rows]
+    referenced = [referenced_value(row) for row in rows]
     encoded = iter(encode_packed([value for value in referenced if value]))
     return [
         next(encoded) if value else row[None] for row, value in zip(rows, referenced, strict=True)
@@ -306,7 +325,7 @@ def decode(row: np.ndarray, frozen: Mapping[str, Tensor], device: torch.device |
 
     Tensors that were on an accelerator are put on `device`.
     """
-    if referenced := _referenced_value(row):
+    if referenced := referenced_value(row):
         return referenced.copy().unpack(frozen)
     flat = row.reshape(-1)
     length = int.from_bytes(flat[:8].tobytes(), "little")

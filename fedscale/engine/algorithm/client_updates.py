@@ -117,6 +117,7 @@ class ClientUpdates:
         self.new_models: dict[str, Tensor] = {}
         """The model tensors of the updates, with one row for each client of the chunk."""
         self.store = store
+        self._hold_message = store.hold_message if store else None
         self._unchecked: list[tuple[ClientCall, Client, Callable[[], None]]] = []
         """The calls that wait for numbers from the GPU, each with its last steps."""
 
@@ -407,9 +408,10 @@ class ClientUpdates:
         runner = self.runner
         server = runner.server(self.step, call.block, "broadcast", call.id)
         with runner.counting_operations(server):
-            message_and_size = self.hooks.call_broadcast(server, call.id)
+            message_and_size = self.hooks.call_broadcast(server, call.id, self._hold_message)
         # This returns the entries that the hook has changed. SERVER holds `server.state`.
-        changed = finish_server_hook(runner, "broadcast", server, call.id, self.report)
+        hold = self.store.holder(call.id) if self.store else None
+        changed = finish_server_hook(runner, "broadcast", server, call.id, self.report, hold)
         if SERVER in changed and self._is_asynchronous():
             raise self.hooks.error(
                 "broadcast",
@@ -465,7 +467,7 @@ class ClientUpdates:
                 result.changed[UPDATE] = self.runner.model_only_update
             else:
                 result.changed[UPDATE] = self.codec.encode_packed(
-                    "client_update", checked.packed_items
+                    "client_update", checked.packed_items, self._hold_message
                 )
         return checked.model
 
@@ -507,7 +509,8 @@ class ClientUpdates:
         position = self.step._position
         has_next_exchange = position.exchange < position.exchanges
         if self.runner.has_custom_broadcast and has_next_exchange:
-            changed[WEIGHTS] = self._encoded_model(client, received_weights)
+            packed = self._packed_model(client, received_weights)
+            changed |= self._held_or_encoded(WEIGHTS, call, packed)
 
         # The entry OPTIMIZERS lets the client's next call continue with the optimizers' states. The
         # protocol asks for that with `remember`, and the user with the setting `optimizer.carry`.
@@ -516,22 +519,24 @@ class ClientUpdates:
             states = self._optimizer_states_to_store(client)
             if states is not None:
                 packed = self.codec.pack("client_update", states, "optimizer")
-                held = self._hold(OPTIMIZERS, call, packed)
-                changed |= held or {OPTIMIZERS: self.codec.encode_packed("client_update", packed)}
+                changed |= self._held_or_encoded(OPTIMIZERS, call, packed)
+
+    def _held_or_encoded(self, name: str, call: ClientCall, value: Packed) -> Block:
+        held = self._hold(name, call, value)
+        return held or {name: self.codec.encode_packed("client_update", value)}
 
     def _hold(self, name: str, call: ClientCall, value: Packed) -> Block:
         """Return the entry that refers to a value if the GPU can keep it, and otherwise {}."""
         reference = self.store.hold(name, call.id, value) if self.store else None
         return {} if reference is None else {name: reference}
 
-    def _encoded_model(self, client: Client, received_weights: Mapping[str, Tensor]) -> np.ndarray:
-        """Return the client's current state dict as a row of bytes."""
+    def _packed_model(self, client: Client, received_weights: Mapping[str, Tensor]) -> Packed:
+        """Return the client's current state dict."""
         # `client.model` is created on first use. Without it, the client still has what it received.
         model = vars(client).get("model")
         weights = model.state_dict() if isinstance(model, torch.nn.Module) else received_weights
         checked = self.codec.checked_state_dict("client_update", weights, like=received_weights)
-        row, _ = self.codec.encode("client_update", checked, "client.model")
-        return row
+        return self.codec.pack("client_update", checked, "client.model")
 
     def _optimizer_states_to_store(self, client: Client) -> dict[Any, Any] | list[Any] | None:
         """Return the states of a client's optimizers, or None if none need storing."""

@@ -18,6 +18,7 @@ a Python value such as `server.state` is one entry whose rows hold its encoded b
 from __future__ import annotations
 
 import cmath
+from functools import partial
 
 import numpy as np
 import torch
@@ -38,7 +39,8 @@ from fedscale.engine.algorithm.server_hooks import finish_server_hook
 from fedscale.engine.algorithm.update_decoder import UpdateDecoder
 from fedscale.engine.blocks import Entries
 from fedscale.engine.client_axis import client_row
-from fedscale.engine.rounds.aggregation import Combine, weighted_mean
+from fedscale.engine.device_store import DeviceStore, HoldEntry
+from fedscale.engine.rounds.aggregation import Combine, weighted_means
 from fedscale.engine.rows import StageReport
 from fedscale.local.clients import Near
 from fedscale.updates.transform import transforms
@@ -47,6 +49,7 @@ from fedscale.updates.transform import transforms
 def aggregate_updates(
     runner: AlgorithmRunner,
     report: StageReport,
+    store: DeviceStore | None,
     neighbourhood: Near,
     means: Payload,
     combine: Combine,
@@ -56,6 +59,7 @@ def aggregate_updates(
     Args:
         runner: runs the algorithm's hooks on this worker.
         report: collects the hook's logs and costs.
+        store: may keep the receivers' new state on the GPU, instead of its encoding.
         neighbourhood: the inputs of the aggregation, which has these attributes:
 
             - `ids` and `senders` are the client IDs of the receivers and of the senders.
@@ -85,7 +89,8 @@ def aggregate_updates(
     for transform in transforms(runner.run):
         transform._before_custom_merge(neighbourhood)
     state = _average_local_update_state(runner, neighbourhood)
-    return _CustomAggregation(runner, report, neighbourhood, extras, combine).result() | state
+    aggregation = _CustomAggregation(runner, report, store, neighbourhood, extras, combine)
+    return aggregation.result() | state
 
 
 def _average_local_update_state(runner: AlgorithmRunner, neighbourhood: Near) -> Payload:
@@ -95,11 +100,11 @@ def _average_local_update_state(runner: AlgorithmRunner, neighbourhood: Near) ->
     weights, so it does not depend on what the hook does with the updates.
     """
     step = neighbourhood.step
-    means = Payload()
-    for name in runner.local_update.sent_names if runner.local_update else ():
-        values = neighbourhood.received.pop(name)
-        means[name] = weighted_mean(name, step, neighbourhood.weights, values)
-        if step.order == "combine":  # The clients have sent their state from before training.
+    names = runner.local_update.sent_names if runner.local_update else ()
+    received = {name: neighbourhood.received.pop(name) for name in names}
+    means = weighted_means(step, neighbourhood.weights, received, are_finite=False)
+    if step.order == "combine":  # The clients have sent their state from before training.
+        for name in names:
             means[name] = means[name] + (neighbourhood.payload[name] - neighbourhood.before[name])
     return means
 
@@ -115,6 +120,7 @@ class _CustomAggregation:
         self,
         runner: AlgorithmRunner,
         report: StageReport,
+        store: DeviceStore | None,
         neighbourhood: Near,
         extras: dict[str, Tensor],
         combine: Combine,
@@ -125,6 +131,7 @@ class _CustomAggregation:
         self.hooks = runner.hooks
         self.codec = runner.codec
         self.report = report
+        self.store = store
         self.neighbourhood = neighbourhood
         self.decoder = UpdateDecoder(runner, neighbourhood, extras)
 
@@ -136,7 +143,7 @@ class _CustomAggregation:
         # - NODE_OPTIMIZERS holds the state of the optimizers that a node's hook created earlier.
         current_state = neighbourhood.payload.only(SERVER, CLIENT, NODE_OPTIMIZERS)
         self.old_entries = neighbourhood.before | current_state
-        self.old_arrays = blocks.arrays(self.old_entries)
+        self.old_block = blocks.storable(self.old_entries)
         self.default_aggregation = DefaultAggregation(
             runner, neighbourhood, self.old_entries, combine
         )
@@ -181,7 +188,7 @@ class _CustomAggregation:
         # The hook may edit the updates, so this is noted before it runs.
         has_models = any(update.get("model") for update in updates)
 
-        old_rows = client_row(self.old_arrays, receiver_row)
+        old_rows = client_row(self.old_block, receiver_row)
         server = runner.server(neighbourhood.step, old_rows, "aggregate", node=receiver_id)
         if NODE_OPTIMIZERS in old_rows:
             # An optimizer that the hook creates resumes from this state. A `Server` refuses
@@ -196,7 +203,8 @@ class _CustomAggregation:
         # costs of the repetitions go to a report that is discarded.
         repeats_central_server = neighbourhood.ids[receiver_row] != receiver_id
         report = StageReport() if repeats_central_server else self.report
-        state_rows = finish_server_hook(runner, "aggregate", server, receiver_id, report)
+        hold = self.store.holder(int(neighbourhood.ids[receiver_row])) if self.store else None
+        state_rows = finish_server_hook(runner, "aggregate", server, receiver_id, report, hold)
 
         model_rows = {}
         if "model" in vars(server):  # This cached property is there only if the hook has used it.
@@ -209,7 +217,7 @@ class _CustomAggregation:
             )
         if has_models and not state_rows and self._ignored_its_senders(receiver_row, model_rows):
             runner.context.warnings.add(advice.UNCHANGED_SERVER)
-        return super_rows | model_rows | state_rows | self._optimizer_states_to_store(server)
+        return super_rows | model_rows | state_rows | self._optimizer_states_to_store(server, hold)
 
     def _call_hook(
         self,
@@ -258,8 +266,9 @@ class _CustomAggregation:
 
     def _ignored_its_senders(self, receiver_row: int, model_rows: dict[str, Tensor]) -> bool:
         """Return whether a receiver has kept its model, although it has received other ones."""
+        device = self.default_aggregation.device
         has_changed = any(
-            not self.old_entries[name][receiver_row].equal(value.cpu())
+            not self.old_entries[name][receiver_row].equal(value.to(device))
             for name, value in model_rows.items()
         )
         if has_changed:
@@ -271,7 +280,7 @@ class _CustomAggregation:
             for sender_row in sender_rows
         )
 
-    def _optimizer_states_to_store(self, server: Server) -> Entries:
+    def _optimizer_states_to_store(self, server: Server, hold: HoldEntry | None) -> Entries:
         """Return the entry with the state of a gossip node's optimizers, or {} to discard it."""
         # As for the optimizers of `client_update`, the state is needed if the protocol keeps it for
         # the next step (`remember`), or the user keeps it between rounds (`carry`).
@@ -281,7 +290,8 @@ class _CustomAggregation:
         states = server._updated_optimizer_states()
         if not states:
             return {}
-        encoded, _size = self.codec.encode("aggregate", states, "optimizer")
+        hold_states = partial(hold, NODE_OPTIMIZERS) if hold else None
+        encoded, _size = self.codec.encode("aggregate", states, "optimizer", hold_states)
         return {NODE_OPTIMIZERS: encoded}
 
     def _completed_tensor(self, name: str, changed_by_receiver: list[Entries]) -> Tensor:
@@ -297,9 +307,10 @@ class _CustomAggregation:
         # A finite sum rules both out cheaply. `cmath` also accepts complex weights.
         if cmath.isfinite(sum(value.sum() for value in self.new_model_entries.values())):
             return
+        old_arrays = blocks.arrays(self.old_entries)
         for name, value in blocks.arrays(self.new_model_entries).items():
             # A buffer, such as an attention mask, may have been infinite from the start.
-            if not (np.isfinite(value) | (value == self.old_arrays[name])).all():
+            if not (np.isfinite(value) | (value == old_arrays[name])).all():
                 raise not_finite_error(
                     self.runner.algorithm, "aggregate", self.neighbourhood.step.round
                 )
@@ -310,9 +321,12 @@ def _stacked_state(name: str, changed_by_receiver: list[Entries], old: Tensor | 
     rows = []
     for receiver_row, changed in enumerate(changed_by_receiver):
         if name in changed:
-            rows.append(np.asarray(changed[name]))
+            rows.append(changed[name])
         elif old is not None:
-            rows.append(np.asarray(old[receiver_row : receiver_row + 1]))
+            rows.append(old[receiver_row : receiver_row + 1])
         else:
             rows.append(EMPTY)
-    return torch.from_numpy(blocks.stack(rows))  # `stack` pads the rows to a common length.
+    if all(map(blocks.is_on_gpu, rows)):  # such as the momentum of a server optimizer
+        return torch.cat(rows)
+    arrays = blocks.arrays({str(number): row for number, row in enumerate(rows)})
+    return torch.from_numpy(blocks.stack([*arrays.values()]))  # `stack` pads the rows.

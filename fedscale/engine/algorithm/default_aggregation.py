@@ -24,7 +24,7 @@ from fedscale.engine import blocks
 from fedscale.engine.algorithm.arrivals import model_updates
 from fedscale.engine.algorithm.runner import AlgorithmRunner
 from fedscale.engine.blocks import Entries
-from fedscale.engine.rounds.aggregation import Combine, weighted_mean
+from fedscale.engine.rounds.aggregation import Combine, weighted_means
 from fedscale.engine.rounds.exchange import only_averages
 from fedscale.local.clients import Near
 
@@ -51,6 +51,8 @@ class DefaultAggregation:
         self.neighbourhood = neighbourhood
         self.old_entries = old_entries
         self.combine = combine
+        is_on_gpu = any(map(blocks.is_on_gpu, old_entries.values()))
+        self.device = runner.context.device if is_on_gpu else "cpu"
         # `combine` is skipped if it would only compute a weighted mean. A server optimizer corrects
         # that mean. So does a protocol whose step has `order="combine"`: it averages the untrained
         # models, and then adds each local update.
@@ -75,9 +77,9 @@ class DefaultAggregation:
         mixing /= mixing.sum()
 
         if self.skips_combine:
-            new_entries = Payload()
-            for name, values in received_entries.items():
-                new_entries[name] = weighted_mean(name, self.neighbourhood.step, mixing, values)
+            # The server's model is checked after the hook.
+            step = self.neighbourhood.step
+            new_entries = weighted_means(step, mixing, received_entries, are_finite=True)
         else:
             # The rule sees only this receiver, and only the updates that the hook has chosen.
             neighbourhood = replace(
@@ -101,7 +103,7 @@ class DefaultAggregation:
             alone = alone.one(row)
         model_entries = self.converter.rows(own_state_dict, like=self.converter.initial)
         own_entries = self.old_entries.at(slice(row, row + 1)) | earlier
-        own_entries |= blocks.views(model_entries)
+        own_entries |= blocks.views(model_entries, self.device)
         # A server does not train, so its entries are the same before and after training.
         after_training = own_entries if alone.on_server else alone.payload
         return replace(alone, before=own_entries, payload=after_training)
@@ -130,5 +132,5 @@ class DefaultAggregation:
         return entries
 
     def _by_entry_name(self, state_dict: _StateDict) -> Payload:
-        """Return one model's tensors on the CPU, under the names of their entries."""
-        return blocks.views(self.converter.factory.to_entries(state_dict))
+        """Return one model's tensors on `device`, under the names of their entries."""
+        return blocks.views(self.converter.factory.to_entries(state_dict), self.device)

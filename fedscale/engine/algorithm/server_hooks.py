@@ -7,13 +7,16 @@ from which they are added to the round's `StageReport`.
 
 from __future__ import annotations
 
+from functools import partial
+
 import numpy as np
 
 from fedscale.algorithms.runtime import advice
 from fedscale.algorithms.runtime.entries import CLIENT, SERVER
-from fedscale.algorithms.runtime.parties import Server
+from fedscale.algorithms.runtime.parties import Party, Server
 from fedscale.core.part import overrides_hook
 from fedscale.engine.algorithm.runner import AlgorithmRunner, as_notes
+from fedscale.engine.device_store import HoldEntry
 from fedscale.engine.rows import StageReport
 from fedscale.regimes.timing.fleet import CENTRAL_SERVER
 from fedscale.store.checkpoints.state import Block
@@ -21,17 +24,26 @@ from fedscale.updates.transform import is_faulty
 
 
 def finish_server_hook(
-    runner: AlgorithmRunner, hook: str, server: Server, id: int, report: StageReport
+    runner: AlgorithmRunner,
+    hook: str,
+    server: Server,
+    id: int,
+    report: StageReport,
+    hold: HoldEntry | None = None,
 ) -> Block:
     """After a server's hook, add its logs and costs to `report`; return the changed state.
 
     The result has the entry SERVER if the hook has changed `server.state`, and the entry CLIENT
     if it has changed `server.client.state`. In gossip, `id` is the node's client ID.
     """
-    changed = runner.codec.encode_changed_state(hook, server, SERVER)
+    parties: dict[str, Party] = {SERVER: server}
     # `client`, like `model`, is a cached property, so `vars` has it only if the hook used it.
     if "client" in vars(server):
-        changed |= runner.codec.encode_changed_state(hook, server.client, CLIENT)
+        parties[CLIENT] = server.client
+    changed: Block = {}
+    for name, party in parties.items():
+        hold_state = partial(hold, name) if hold else None
+        changed |= runner.codec.encode_changed_state(hook, party, name, hold_state)
     record_server_hook(runner, server, id, report, has_state=bool(changed))
     return changed
 

@@ -13,8 +13,8 @@ The work has three levels:
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import nullcontext
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from functools import cache, partial
 
 import numpy as np
@@ -137,11 +137,7 @@ def _aggregation_device(context: RunContext, exchange: Exchange) -> str:
     # in its `receive` hook, the server optimizer (`run.server`) and the transforms.
     rule = run.merge if overrides_hook(run.merge, "merge") else None
     local_update = run.local if run.local and overrides_hook(run.local, "receive") else None
-    # An algorithm acts only through its own `aggregate`, whose updates are decoded on the host.
-    algorithm = (
-        run.algorithm if run.algorithm and overrides_hook(run.algorithm, "aggregate") else None
-    )
-    acting_components = [rule, local_update, run.server, *transforms(run), algorithm]
+    acting_components = [rule, local_update, run.server, *transforms(run)]
     # A server's exchange has a dict `means` with the tensors that the workers have averaged in
     # advance. In gossip, that attribute is None.
     input_bytes = sum(value.nbytes for value in (exchange.means or exchange.received).values())
@@ -210,14 +206,16 @@ def _aggregate_together(
     transform_state = Payload()
     # Receivers apply the transforms in the reverse of the senders' order. Each transform may
     # replace `neighbourhood.received`, and returns new state for the receivers.
-    # TF32 would round the models that a matrix product mixes to three digits.
-    with nullcontext() if device == "cpu" else tf32_scope(enabled=False):
+    with _without_tf32(device):
         for transform in reversed(transforms(context.run)):
             transform_state |= transform._before_merge(neighbourhood, calls)
-        if wrapper:
-            models = wrapper(neighbourhood, means, _combine)
-        else:
-            models = _combine(neighbourhood, means)
+
+    def combine(neighbourhood: Near, means: Payload) -> Payload:
+        with _without_tf32(device):
+            return _combine(neighbourhood, means)
+
+    # An algorithm's hook may train, so it keeps the run's precision.
+    models = wrapper(neighbourhood, means, combine) if wrapper else combine(neighbourhood, means)
     merged = models | transform_state
     report.notes.append(neighbourhood.notes)  # the values that the hooks have logged
     # `asked` names the extra numbers that the hooks have read from the senders, such as their loss.
@@ -231,6 +229,11 @@ def _aggregate_together(
     # returns the tensors that differ from those.
     not_returned = without(editable, *merged)
     return blocks.modified(not_returned, exchange.after) | blocks.storable(merged)
+
+
+def _without_tf32(device: str) -> AbstractContextManager[None]:
+    """Return the context for mixing models, which TF32 would round to three digits."""
+    return nullcontext() if device == "cpu" else tf32_scope(enabled=False)
 
 
 def _combine(neighbourhood: Near, means: Payload) -> Payload:
@@ -257,16 +260,11 @@ def _combine(neighbourhood: Near, means: Payload) -> Payload:
     # Training has checked that its results are finite, unless a transform or a robust rule lets
     # other values arrive. A further check of each tensor would wait for the GPU.
     are_finite = not transforms(run) and "robust aggregation" not in run.merge.offers
-    gpu_weights = cache(partial(neighbourhood.weights.float().to, non_blocking=True))
-    for name, sender_rows in neighbourhood.received.items():
-        if name in merged:
-            continue
-        if has_no_senders:
-            merged[name] = neighbourhood.before[name]
-        elif are_finite and sender_rows.is_cuda and sender_rows.dtype == torch.float32:
-            merged[name] = torch.tensordot(gpu_weights(sender_rows.device), sender_rows, 1)
-        else:
-            merged[name] = weighted_mean(name, step, neighbourhood.weights, sender_rows)
+    remaining = without(neighbourhood.received, *merged)
+    if has_no_senders:
+        merged |= {name: neighbourhood.before[name] for name in remaining}
+    else:
+        merged |= weighted_means(step, neighbourhood.weights, remaining, are_finite=are_finite)
 
     # 3. The transforms act on the aggregate. For example, privacy adds the server's noise.
     for transform in reversed(transforms(run)):
@@ -306,10 +304,28 @@ def _add_local_updates(neighbourhood: Near, merged: Payload, names_set_by_rule: 
             merged[name] = neighbourhood.payload[name]
 
 
-def weighted_mean(
+def weighted_means(
+    step: Step, weights: torch.Tensor, received: Mapping[str, torch.Tensor], *, are_finite: bool
+) -> Payload:
+    """Return the receivers' means of the senders' tensors; `weights` has a row per receiver.
+
+    With `are_finite`, tensors on a GPU are not checked.
+    """
+    is_on_gpu = any(values.is_cuda for values in received.values())
+    gpu_weights = cache(partial(weights.float().to, non_blocking=True))
+    means = Payload()
+    with _without_tf32("cuda" if is_on_gpu else "cpu"):
+        for name, values in received.items():
+            if are_finite and values.is_cuda and values.dtype == torch.float32:
+                means[name] = torch.tensordot(gpu_weights(values.device), values, 1)
+            else:
+                means[name] = _weighted_mean(name, step, weights, values)
+    return means
+
+
+def _weighted_mean(
     name: str, step: Step, weights: torch.Tensor, values: torch.Tensor
 ) -> torch.Tensor:
-    """Return the receivers' means of the senders' `values`; `weights` has a row per receiver."""
     is_large = values.dtype == torch.float32 and values.shape[1:].numel() >= MIN_ROW_VALUES
     # `Mean`, the default aggregation rule, has two ways to compute `weights @ values`. `_mix` is a
     # matrix product, and `_mix_rows` adds the senders' rows one at a time. `mixes_by_row` permits

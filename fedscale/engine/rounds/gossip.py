@@ -261,7 +261,7 @@ def mix(worker: ClientWorker, receivers: range, senders: np.ndarray, *others: Ro
         # sender. Its first argument is for default values, of which there are none here.
         received = gather({}, read_ids, [_messages(worker, read_ids, copy=not uses_views), *others])
         exchange = Exchange(receivers, read_ids, before, after, received)
-        merged = worker.aggregate(step, exchange, report)
+        merged = worker.aggregate(step, exchange, report, stores_results=True)
 
         # The aggregated entries (`merged`) replace the receivers' own, and all other entries keep
         # their values from after training. As in `train_all`, the store may keep new parameter

@@ -190,8 +190,7 @@ def create_messages(worker: ClientWorker, step: Step, cohort: list[np.ndarray]) 
 
     assert worker.algorithm is not None
     report = StageReport()
-    # `state.shared` has the values that all clients share: the global model and the server's state.
-    inboxes = create_inboxes(worker.algorithm, step, cohort, worker.state.shared, report)
+    inboxes = create_inboxes(worker.algorithm, step, cohort, worker.state, report)
     # The hook may have changed them. Every inbox carries the same new values in its field `server`,
     # and `share` stores these on this worker.
     worker.state.share(inboxes[0].server)
@@ -236,8 +235,13 @@ class Upload:
 
 def _keeps_results(worker: ClientWorker) -> bool:
     """Return whether a worker is alone on a GPU, so that Ray need not pass on its tensors."""
-    context = worker.context
-    return context.device != "cpu" and len(context.clients) == context.run.data.clients
+    return worker.context.device != "cpu" and worker.context.is_alone
+
+
+def _fits_on_device(worker: ClientWorker, message: Entries, step: Step) -> bool:
+    """Return whether a GPU may keep the whole cohort's messages, given those of some clients."""
+    client_bytes = sum(rows[:1].nbytes for rows in message.values())
+    return worker.context.device_for([], client_bytes * len(step.cohort.ids)) != "cpu"
 
 
 def train_cohort(
@@ -280,9 +284,9 @@ def train_cohort(
             # `message` maps names to the tensors that the clients send. `take_message` removes them
             # from `result.changed`, which leaves only the private tensors there.
             message = result.take_message(block)
-            # If the upload keeps every client's message and the cohort has further groups, this
-            # group's messages move to main memory to make room on the GPU.
-            if needs_all_messages(run) and len(ids) < len(step.cohort.ids):
+            # If the upload keeps every client's message, and the whole cohort's are too large to be
+            # aggregated on the GPU, this group's move to main memory at once.
+            if needs_all_messages(run) and not _fits_on_device(worker, message, step):
                 message = blocks.arrays(message)
             upload.add(run, ids, message, weights.at(ids))
             if step.train:
@@ -340,7 +344,7 @@ def update_server(
             received=received,
             means=means,
         )
-        model = worker.aggregate(step, exchange, report)
+        model = worker.aggregate(step, exchange, report, stores_results=True)
         if _keeps_results(worker):
             worker.state.share(model)
             return {}, report

@@ -241,7 +241,7 @@ class LocalTrainer:
             # Select the names of the tensors that clients send in this round, and send them.
             result.sent = context.sent_entries(step, block | result.changed)
             if step.update_scales is not None:  # Only push-sum gossip scales the local updates.
-                _scale_update(block, result, step.update_scales.at(ids))
+                _scale_update(block, result, step.update_scales.at(ids), context.device)
             send_updates(context, step, ids, block, result, self.report)
         except WORKER_ERRORS:  # These errors already have a complete message for the user.
             raise
@@ -365,16 +365,18 @@ def _effort_of(clients: Clients) -> Effort:
     return Effort(num_samples, num_weights, applied=set(ALL_CONDITIONS))
 
 
-def _scale_update(block: Block, result: LocalResult, scales: np.ndarray) -> None:
+def _scale_update(block: Block, result: LocalResult, scales: np.ndarray, device: str) -> None:
     """Scale each client's local update: new = old + scale · (trained − old).
 
     `block` holds the old parameters and `scales` one factor per client, as push-sum requires. Only
     the parameters that clients send are scaled, and `result` is modified in place.
     """
-    result.changed = blocks.arrays(result.changed)  # This converts tensors to NumPy arrays.
     # `blocks.trained` selects the trainable parameters, without buffers and algorithm state.
-    for name in blocks.trained(result.changed).keys() & result.sent:
-        (old,) = blocks.arrays({name: block[name]}).values()
-        update = result.changed[name] - old
-        update *= per_row(scales, update)
-        result.changed[name] = old + update
+    names = blocks.trained(result.changed).keys() & result.sent
+    before = blocks.views({name: block[name] for name in names}, device)
+    after = blocks.views({name: result.changed[name] for name in names}, device)
+    factors = torch.tensor(scales).to(device, non_blocking=True)
+    for name in names:
+        update = after[name] - before[name]
+        update *= per_row(factors, update)
+        result.changed[name] = before[name] + update

@@ -103,7 +103,7 @@ class InputTransform:
         x = torch.from_numpy(np.array(channels, order="C"))
         if self.mixed or x.shape[-2:] != size or x.dtype != torch.uint8:
             return self._normalized(resize_images(x, size, "bilinear", device))
-        return x.to(device)
+        return x.to(device, non_blocking=True)
 
     def keeps_pixels(self, array: np.ndarray) -> bool:
         """Return whether `array` has byte or float images that `inputs` leaves at their size."""
