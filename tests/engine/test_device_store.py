@@ -3,8 +3,10 @@
 import numpy as np
 import pandas as pd
 import pytest
+import torch
 
 import fedscale as fs
+from fedscale.algorithms.runtime import values
 from fedscale.engine import devices
 from fedscale.engine.rounds import aggregation
 from tests.support import gpu_rounds, tabular
@@ -33,6 +35,28 @@ class Momentum(fs.Algorithm):
         return {"model": averages}
 
 
+class Extrapolating(fs.Algorithm):
+    """The messages, the updates and the server's state all have tensors, which hooks edit."""
+
+    def broadcast(self, server, client_id):
+        server.state.setdefault("calls", torch.zeros(1, device=server.device)).add_(1)
+        return {"model": server.model.state_dict(), "step": server.state.get("step", {})}
+
+    def client_update(self, client, message):
+        client.train(client.model)
+        weights = client.model.state_dict()
+        for name, step in message["step"].items():
+            weights[name] += step.mul_(0.5)
+        return {"model": weights, "change": {k: weights[k] - message["model"][k] for k in weights}}
+
+    def aggregate(self, server, updates):
+        super().aggregate(server, updates)
+        server.state["step"] = {
+            name: sum(u["change"][name].mul_(u.weight) for u in updates) / server.state["calls"]
+            for name in updates[0]["change"]
+        }
+
+
 RING = {"graph.name": "ring", "graph.resample": False}
 SAMPLED = {"regime.participation": 0.5}
 RUNS = {
@@ -41,9 +65,14 @@ RUNS = {
     "fedadam": ("fedadam", SAMPLED),
     "error feedback": ("fedavg", SAMPLED | {"compression.name": "topk"}),
     "client.state": ("fedavg", SAMPLED | {"algorithm": Momentum()}),
+    "server.state": ("fedadam", SAMPLED | {"algorithm": Extrapolating()}),
+    "nodes' server.state": ("dpsgd", RING | {"algorithm": Extrapolating()}),
+    "several exchanges": ("mime", SAMPLED),
     "gossip": ("dpsgd", RING | {"optimizer.name": "adam", "optimizer.carry": True}),
     "qg_dsgdm": ("qg_dsgdm", RING | {"regime.mix_after": "batch", "local.steps": 2}),
 }
+
+TWO_WORKERS = [(name, 2) for name in ("scaffold", "nodes' server.state")]
 
 
 def configured(name, workers):
@@ -61,7 +90,7 @@ def assert_identical(actual, expected):
 
 
 @pytest.mark.slow_except("scaffold-1")
-@pytest.mark.parametrize(("name", "workers"), [*((name, 1) for name in RUNS), ("scaffold", 2)])
+@pytest.mark.parametrize(("name", "workers"), [*((name, 1) for name in RUNS), *TWO_WORKERS])
 def test_state_that_does_not_fit_gives_the_same_result(name, workers, monkeypatch):
     def run_with(budget):
         monkeypatch.setattr(devices, "state_budget", lambda device: budget)
@@ -92,6 +121,36 @@ def test_a_killed_run_resumes_exactly(name, workers, tmp_path):
         resumed = tabular.start(config, tmp_path / "killed", resume=True, device="cuda")
         assert resumed.committed == 2
         assert_identical(outcome(finish(resumed)), expected)
+
+
+@pytest.mark.slow
+def test_held_values_are_freed():
+    with simulated_gpu():
+        run = tabular.start(configured("server.state", 1), device="cuda")
+        before = set(values._referenced)
+        finish(run)
+        assert len(set(values._referenced) - before) == 1  # the server's latest state
+
+
+class Distilling(fs.Algorithm):
+    """The loss uses a teacher from the message, which is rightly not trained."""
+
+    def broadcast(self, server, client_id):
+        return {"model": server.model.state_dict(), "teacher": server.model.state_dict()}
+
+    def client_update(self, client, message):
+        teacher = client.new_model()
+        teacher.load_state_dict(message["teacher"])
+        client.train(client.model, lambda model, x, y: client.loss(model(x) + teacher(x), y))
+        return {"model": client.model.state_dict()}
+
+
+@pytest.mark.slow
+def test_a_teacher_on_the_gpu_is_not_taken_for_new_parameters():
+    with simulated_gpu():
+        config = tabular.config("fedavg", clients=3, algorithm=Distilling())
+        run = finish(tabular.start(config, device="cuda"))
+    assert not any("never trained" in warning for warning in run.warnings)
 
 
 def test_gossip_is_mixed_without_tf32(monkeypatch):

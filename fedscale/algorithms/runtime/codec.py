@@ -96,11 +96,9 @@ class Codec:
         if "state" not in vars(party):
             return {}
         packed = self.pack_state(hook, party)
-        if hold and (held := values.referenced_value(party._encoded_state)):
-            if packed.equals(held):
-                return {}
-            row = self.encode_packed(hook, packed, hold)
-            return {entry_name: row if party.state else values.EMPTY}
+        # A state that is on the GPU already counts as changed, because comparing it would wait.
+        if party.state and values.referenced_value(party._encoded_state):
+            return {entry_name: self.encode_packed(hook, packed, hold)}
         row = self.encode_packed(hook, packed) if party.state else values.EMPTY
         # The engine pads the rows of all clients with zeros to the same width, so a row of 128
         # bytes may be stored in one of 192. Only its first 128 bytes are then compared. A longer

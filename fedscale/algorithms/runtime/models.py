@@ -130,6 +130,11 @@ class Models:
         """Return the model in the first row of `block` as a state dict that must not be changed."""
         return self.factory.to_state(self.tensors(block))
 
+    @cached_property
+    def initial_weights(self) -> dict[str, Tensor]:
+        """The `state_dict` of the initial model, which is copied to a GPU only once."""
+        return self.state_dict(self.initial)
+
     def with_frozen(
         self, state: Mapping[str, Tensor], keys: Iterable[str] | None = None
     ) -> dict[str, Tensor]:
@@ -166,7 +171,7 @@ class Models:
         else:
             with preserve_rng_state(self.device):
                 model = declare_model(self.factory.template())
-            state = self.state_dict(self.initial) | dict(state)
+            state = self.initial_weights | dict(state)
         model.load_state_dict(state, strict=False)
         return model if training else model.eval()
 

@@ -202,7 +202,7 @@ class OutcomeChecker:
     ) -> bool:
         """Return whether this call of `client_update` has trained one of the `unsent` tensors."""
         # A parameter starts from the received value, or else from the run's initial value.
-        start = self.models.state_dict(self.models.initial) | dict(received)
+        start = self.models.initial_weights | dict(received)
         for name, parameter in unsent.items():
             if name not in start or parameter.shape != start[name].shape:
                 continue

@@ -95,15 +95,6 @@ class Packed:
                 arrays.append(array.clone(memory_format=torch.contiguous_format))
         return Packed(self.tree, arrays, self.size_bytes)
 
-    def equals(self, other: Packed) -> bool:
-        """Return whether both values would have the same encoding, with one wait for a GPU."""
-        if json.dumps(self.tree) != json.dumps(other.tree):
-            return False
-        pairs = list(zip(self.arrays, other.arrays, strict=True))
-        if any(own.shape != theirs.shape or own.dtype != theirs.dtype for own, theirs in pairs):
-            return False
-        return not sum((_bytes_of(own) != _bytes_of(theirs)).any() for own, theirs in pairs)
-
     def unpack(self, frozen: Mapping[str, Tensor]) -> Any:
         """Return the value in new containers, with tensors that share the memory of `arrays`.
 
@@ -120,11 +111,6 @@ class Packed:
 
 type Hold = Callable[[Packed], np.ndarray | None]
 """Keeps a copy of a value on the GPU and returns a row that refers to it, or else returns None."""
-
-
-def _bytes_of(array: Tensor | np.ndarray) -> Tensor:
-    tensor = array if isinstance(array, Tensor) else torch.from_numpy(array.copy())
-    return tensor.clone(memory_format=torch.contiguous_format).view(-1).view(torch.uint8)
 
 
 def pack(value: Any, label: str, frozen: Mapping[str, Tensor], is_state: bool = False) -> Packed:

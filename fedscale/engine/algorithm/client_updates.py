@@ -315,7 +315,7 @@ class ClientUpdates:
                 return models
             return models.at(torch.tensor([call.place for call in calls]))
         # The tensors that a custom message leaves out have the run's initial values.
-        initial = self.models.state_dict(self.models.initial)
+        initial = self.models.initial_weights
         starts: dict[str, Tensor] = {}
         for row, weights in enumerate(received):
             self.models.write(initial | weights, self.models.initial, starts, row, len(calls))
@@ -480,7 +480,7 @@ class ClientUpdates:
         sent model and `result.start`. That is normally the stored model, but a custom `broadcast`
         may have sent other weights. The tensors that it has left out have the run's initial values.
         """
-        weights = self.models.state_dict(self.models.initial) | dict(received_weights)
+        weights = self.models.initial_weights | dict(received_weights)
         start = self.models.rows(weights, call.block)  # the same weights as entries with one row
         call.result.start = start
         if not self._is_asynchronous():
