@@ -13,12 +13,15 @@ scaffold                 1         0.0          0.0
 ditto                    1         0.0          0.0
 fedper                   3         1.0          0.0
 moon                     3         1.0          0.0
+fednova                  5         1.0          0.0
+mime                     5         1.1          0.0
 fedadam                  1         0.0          0.0
 privacy                  3         1.0          0.0
 median                   2         0.0          0.0
 top-k                    2         0.0          0.0
 dpsgd                    1         0.0          0.0
 dpsgd, each batch        6         0.0          0.0
+sgp                      1         0.0          0.0
 qg_dsgdm                 8         1.0          0.0
 dfrost                   4         0.1          0.0
 

@@ -133,15 +133,16 @@ def test_held_values_are_freed():
 
 
 class Distilling(fs.Algorithm):
-    """The loss uses a teacher from the message, which is rightly not trained."""
+    """The loss uses a layer from the message, which is rightly not trained."""
 
     def broadcast(self, server, client_id):
-        return {"model": server.model.state_dict(), "teacher": server.model.state_dict()}
+        teacher = torch.nn.Linear(server.num_classes, server.num_classes).to(server.device)
+        return {"model": server.model.state_dict(), "teacher": teacher.state_dict()}
 
     def client_update(self, client, message):
-        teacher = client.new_model()
+        teacher = torch.nn.Linear(client.num_classes, client.num_classes).to(client.device)
         teacher.load_state_dict(message["teacher"])
-        client.train(client.model, lambda model, x, y: client.loss(model(x) + teacher(x), y))
+        client.train(client.model, lambda model, x, y: client.loss(teacher(model(x)), y))
         return {"model": client.model.state_dict()}
 
 
