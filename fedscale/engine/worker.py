@@ -513,9 +513,9 @@ class ClientWorker:
             for rows in groups:
                 self.state.write(rows)
         self.state.share(shared)
-        self.state.end_exchange()
         if drop_moments:
             self.state.remove(f"{MOMENTS}.")  # The names of the optimizer state have this prefix.
+        self.state.end_exchange()
 
     def update_averages(self, round: int) -> None:
         """Add the clients' models after `round` to their averages."""
@@ -528,6 +528,7 @@ class ClientWorker:
         messages may lack the model. Each client therefore keeps a copy until the round ends.
         """
         self.state.remove(WEIGHTS)  # `WEIGHTS` is the name under which `state` holds these copies.
+        self.state.end_exchange()
 
     # Computations on all clients' models. The orchestrator takes a `snapshot` of every worker, and
     # passes the snapshots to `watch` or `finalize` on worker 0.

@@ -124,9 +124,10 @@ def test_a_killed_run_resumes_exactly(name, workers, tmp_path):
 
 
 @pytest.mark.slow
-def test_held_values_are_freed():
+@pytest.mark.parametrize("name", ["server.state", "several exchanges"])
+def test_held_values_are_freed(name):
     with simulated_gpu():
-        run = tabular.start(configured("server.state", 1), device="cuda")
+        run = tabular.start(configured(name, 1), device="cuda")
         before = set(values._referenced)
         finish(run)
         assert len(set(values._referenced) - before) == 1  # the server's latest state

@@ -147,9 +147,14 @@ class Codec:
         state_dict = self.server_state_dict(hook, server)
         after = self._models.rows(state_dict, like=self._models.initial)
         old = self._models.tensors(before)
-        differs = torch.stack([(rows[0] != old[name]).any() for name, rows in after.items()])
+        differs = torch.stack([_differs(rows[0], old[name]) for name, rows in after.items()])
         differing = dict(compress(after.items(), differs.tolist()))
         changed = {name: tensor.numpy() for name, tensor in to_host(differing).items()}
         if not all(np.isfinite(array).all() for array in changed.values()):
             raise not_finite_error(self._algorithm, hook, server.round)
         return changed
+
+
+def _differs(new: Tensor, old: Tensor) -> Tensor:
+    """Return the result of `not new.equal(old)` as a tensor, without waiting for a GPU."""
+    return (new != old).any() if new.shape == old.shape else new.new_ones((), dtype=torch.bool)
