@@ -39,7 +39,7 @@ from fedscale.algorithms.runtime.entries import (
 )
 from fedscale.algorithms.runtime.outcomes import untrained_module_warnings
 from fedscale.algorithms.runtime.parties import Client
-from fedscale.algorithms.runtime.values import EMPTY, Packed
+from fedscale.algorithms.runtime.values import EMPTY
 from fedscale.core.part import overrides_hook
 from fedscale.core.payload import Payload
 from fedscale.core.steps.step import Step
@@ -498,19 +498,23 @@ class ClientUpdates:
     ) -> None:
         """Store what a client keeps for later rounds, or for the round's other exchanges."""
         changed = call.result.changed
-        held = None
+        reference = None
         # `client.state` is a cached property, so it appears in `vars` once the hook has used it.
-        if self.runner.context.device != "cpu" and "state" in vars(client):
-            held = self._hold(CLIENT, call, self.codec.pack_state("client_update", client))
-        changed |= held or self.codec.encode_changed_state("client_update", client, CLIENT)
+        if self.store and self.runner.context.device != "cpu" and "state" in vars(client):
+            packed = self.codec.pack_state("client_update", client)
+            reference = self.store.hold(CLIENT, call.id, packed)
+        if reference is None:
+            changed |= self.codec.encode_changed_state("client_update", client, CLIENT)
+        else:
+            changed[CLIENT] = reference
 
         # A custom `broadcast` may send no model in the next exchange, so the client keeps its
         # current one in the entry WEIGHTS until then.
         position = self.step._position
         has_next_exchange = position.exchange < position.exchanges
         if self.runner.has_custom_broadcast and has_next_exchange:
-            packed = self._packed_model(client, received_weights)
-            changed |= self._held_or_encoded(WEIGHTS, call, packed)
+            weights = self._current_weights(client, received_weights)
+            changed |= self._encoded(WEIGHTS, call, weights, "client.model")
 
         # The entry OPTIMIZERS lets the client's next call continue with the optimizers' states. The
         # protocol asks for that with `remember`, and the user with the setting `optimizer.carry`.
@@ -518,25 +522,22 @@ class ClientUpdates:
         if continues_optimizers:
             states = self._optimizer_states_to_store(client)
             if states is not None:
-                packed = self.codec.pack("client_update", states, "optimizer")
-                changed |= self._held_or_encoded(OPTIMIZERS, call, packed)
+                changed |= self._encoded(OPTIMIZERS, call, states, "optimizer")
 
-    def _held_or_encoded(self, name: str, call: ClientCall, value: Packed) -> Block:
-        held = self._hold(name, call, value)
-        return held or {name: self.codec.encode_packed("client_update", value)}
+    def _encoded(self, name: str, call: ClientCall, value: Any, label: str) -> Block:
+        """Return a client's entry `name`, which only refers to the value if the GPU can keep it."""
+        hold = partial(self.store.hold, name, call.id) if self.store else None
+        row, _ = self.codec.encode("client_update", value, label, hold)
+        return {name: row}
 
-    def _hold(self, name: str, call: ClientCall, value: Packed) -> Block:
-        """Return the entry that refers to a value if the GPU can keep it, and otherwise {}."""
-        reference = self.store.hold(name, call.id, value) if self.store else None
-        return {} if reference is None else {name: reference}
-
-    def _packed_model(self, client: Client, received_weights: Mapping[str, Tensor]) -> Packed:
+    def _current_weights(
+        self, client: Client, received_weights: Mapping[str, Tensor]
+    ) -> dict[str, Tensor]:
         """Return the client's current state dict."""
         # `client.model` is created on first use. Without it, the client still has what it received.
         model = vars(client).get("model")
         weights = model.state_dict() if isinstance(model, torch.nn.Module) else received_weights
-        checked = self.codec.checked_state_dict("client_update", weights, like=received_weights)
-        return self.codec.pack("client_update", checked, "client.model")
+        return self.codec.checked_state_dict("client_update", weights, like=received_weights)
 
     def _optimizer_states_to_store(self, client: Client) -> dict[Any, Any] | list[Any] | None:
         """Return the states of a client's optimizers, or None if none need storing."""
